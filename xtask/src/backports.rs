@@ -43,15 +43,20 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
     fs::set_permissions(list.path(), std::os::unix::fs::PermissionsExt::from_mode(0o644))
         .context("make the list readable")?;
     let source_list = format!("--option=Dir::Etc::SourceList={}", list.path().display());
-    let versioned: Vec<String> = packages.iter().map(|package| format!("{package}/{release}-backports")).collect();
-    let versioned: Vec<&str> = versioned.iter().map(String::as_str).collect();
-    for mut command in
-        [Distribution::Debian.update_command().unwrap_or_default(), Distribution::Debian.install_command(&versioned)]
+    for mut command in [Distribution::Debian.update_command().unwrap_or_default(), install_command(packages, &release)]
     {
         command.insert(1, source_list.clone());
         distribution::as_root(&command)?;
     }
     Ok(())
+}
+
+/// Builds the command that installs packages from backports. With `PACKAGE/RELEASE`, apt would look for their
+/// dependencies in the main archive, whose firmware for QEMU is too old.
+fn install_command(packages: &[&str], release: &str) -> Vec<String> {
+    let mut command = Distribution::Debian.install_command(packages);
+    command.insert(1, format!("--target-release={release}-backports"));
+    command
 }
 
 /// Builds the line of apt's list for the backports of a release, with the same server as the release itself.
@@ -67,6 +72,13 @@ fn source(archives: &str, release: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dependencies_come_from_backports_too_and_nothing_is_removed() {
+        let command = install_command(&["qemu-system-x86"], "bookworm").join(" ");
+        assert!(command.starts_with("apt-get --target-release=bookworm-backports "), "{command}");
+        assert!(command.ends_with("--no-remove qemu-system-x86"), "{command}");
+    }
 
     #[test]
     fn backports_come_from_the_server_of_the_release() {
