@@ -59,19 +59,19 @@ impl BootRecord {
 /// Rejects a record that cannot belong to this image.
 pub(crate) fn check(record: &BootRecord, image: &Image) -> Result<(), Rejection> {
     let Some(disk) = image.manifest.disk() else {
-        return limits::invalid(format!("image {} has no disk, so it cannot have a boot record", image.name));
+        return limits::invalid(format!("image {} has no disk that a boot could have read", image.name));
     };
     if record.ranges.is_empty() {
-        return limits::invalid("a boot record without ranges is invalid".into());
+        return limits::invalid("a boot that read nothing is no record".into());
     }
-    limits::at_most("ranges of a boot record", record.ranges.len(), BOOT_RANGES_MAX)?;
+    limits::at_most("ranges that a boot read", record.ranges.len(), BOOT_RANGES_MAX)?;
     let mut sorted = record.ranges.clone();
     sorted.sort_by_key(|range| range.start);
     let mut last_end = 0;
     for ByteRange { start, end } in sorted {
         if start < last_end || start >= end || end > disk.part.bytes {
             return limits::invalid(format!(
-                "bytes {start} to {end} of a boot record overlap another range, or do not fit a disk of {} bytes",
+                "a boot cannot have read bytes {start} to {end} of a disk of {} bytes, or was said to twice",
                 disk.part.bytes
             ));
         }
@@ -79,7 +79,7 @@ pub(crate) fn check(record: &BootRecord, image: &Image) -> Result<(), Rejection>
     }
     if record.bytes() > BOOT_BYTES_MAX {
         return limits::invalid(format!(
-            "a boot record of {} bytes is too large; at most {BOOT_BYTES_MAX} are allowed",
+            "a boot that read {} bytes is not recorded; at most {BOOT_BYTES_MAX} are",
             record.bytes()
         ));
     }

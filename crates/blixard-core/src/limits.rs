@@ -201,7 +201,7 @@ pub(crate) fn client(client: &Client) -> Checked {
 
 pub(crate) fn token(token: &Token, at: UnixMs) -> Checked {
     if token.uses_left == Some(0) {
-        return invalid("a token for 0 nodes admits none".into());
+        return invalid("a token for 0 nodes lets nobody in".into());
     }
     if token.expires_at.is_some_and(|expires_at| expires_at <= at) {
         return invalid("the token would have expired already".into());

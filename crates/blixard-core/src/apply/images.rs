@@ -79,9 +79,9 @@ impl State {
         }
         limits::prefetch_reason(reason)?;
         let in_progress = self.prefetches_in_progress();
-        check_limit(in_progress.values().sum(), PREFETCHES_MAX, "prefetches")?;
+        check_limit(in_progress.values().sum(), PREFETCHES_MAX, "copies ahead of need")?;
         let on_node = in_progress.get(&node).copied().unwrap_or(0);
-        check_limit(on_node, PREFETCHES_PER_NODE_MAX, "prefetches on one node")?;
+        check_limit(on_node, PREFETCHES_PER_NODE_MAX, "copies ahead of need on one node")?;
         let prefetch = Prefetch { reason: reason.clone(), at, is_refused: false };
         self.prefetches.entry(id).or_default().insert(node, prefetch);
         Ok(Answer::Done)

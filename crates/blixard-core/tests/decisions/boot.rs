@@ -61,15 +61,15 @@ fn impossible_records_are_rejected() {
     let (mut state, id) = with_image();
     let many: Vec<(u64, u64)> = (0..=BOOT_RANGES_MAX as u64).map(|at| (at * 10, at * 10 + 5)).collect();
     for (ranges, expected) in [
-        (&[][..], "without ranges"),
-        (&[(0, 10), (5, 20)], "overlap another range"),
-        (&[(20, 30), (0, 10), (0, 10)], "overlap another range"),
-        (&[(10, 10)], "do not fit a disk"),
-        (&[(10, 9)], "do not fit a disk"),
-        (&[(DISK_BYTES - 1, DISK_BYTES + 1)], "do not fit a disk"),
-        (&[(0, u64::MAX)], "do not fit a disk"),
+        (&[][..], "read nothing"),
+        (&[(0, 10), (5, 20)], "twice"),
+        (&[(20, 30), (0, 10), (0, 10)], "twice"),
+        (&[(10, 10)], "cannot have read"),
+        (&[(10, 9)], "cannot have read"),
+        (&[(DISK_BYTES - 1, DISK_BYTES + 1)], "cannot have read"),
+        (&[(0, u64::MAX)], "cannot have read"),
         (&many, "at most 256"),
-        (&[(0, BOOT_BYTES_MAX), (BOOT_BYTES_MAX + 1, BOOT_BYTES_MAX + 2)], "is too large"),
+        (&[(0, BOOT_BYTES_MAX), (BOOT_BYTES_MAX + 1, BOOT_BYTES_MAX + 2)], "is not recorded"),
     ] {
         let wrong = record(true, ranges);
         let refused = report(&mut state, 2, id, &wrong).unwrap_err().to_string();
