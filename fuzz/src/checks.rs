@@ -162,7 +162,7 @@ pub(crate) fn chunk_index(input: &[u8], encoded: &[u8]) -> CheckResult {
 }
 
 pub(crate) fn command(input: &[u8], _: &[u8]) -> CheckResult {
-    ensure(input.first() == Some(&Command::FORMAT), "its format number is wrong")?;
+    ensure(matches!(input, [1 | 2, ..]), "its format number is wrong")?;
     match Command::decode(input).map_err(|error| error.to_string())?.change {
         Change::CreateVm { name, .. } => ensure(is_name(name.as_str()), "the vm's name is invalid"),
         Change::AddImage(image) => ensure(is_name(image.name.as_str()), "the image's name is invalid"),
@@ -171,7 +171,7 @@ pub(crate) fn command(input: &[u8], _: &[u8]) -> CheckResult {
 }
 
 pub(crate) fn state(input: &[u8], _: &[u8]) -> CheckResult {
-    ensure(input.first() == Some(&State::FORMAT), "its format number is wrong")?;
+    ensure(matches!(input, [1 | 2, ..]), "its format number is wrong")?;
     let state = State::decode(input).map_err(|error| error.to_string())?;
     let mut names = state.vms.values().map(|vm| vm.name.as_str()).chain(state.images.values().map(|i| i.name.as_str()));
     ensure(names.all(is_name), "it has an invalid name")

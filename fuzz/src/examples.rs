@@ -83,6 +83,7 @@ pub(crate) fn states() -> Examples {
     let empty = State::default;
     let parts = [
         ("empty", empty()),
+        ("sections", State { level: blixard_core::FeatureLevel::SECOND, ..empty() }),
         ("nodes", State { nodes: whole.nodes.clone(), removed: whole.removed.clone(), ..empty() }),
         (
             "keys",
@@ -363,6 +364,7 @@ pub(crate) fn requests() -> Examples {
     let chunked = "content-type: application/json\r\ntransfer-encoding: chunked\r\n";
     named([
         ("cluster", head("GET /v1/cluster?stale=true", "")),
+        ("level", head("GET /v1/cluster/level?stale=true", "")),
         ("settings", with_body("PUT /v1/cluster/settings", json!({ "voters": 5, "copies": 2 }))),
         ("remove", with_body("POST /v1/nodes/3/remove", json!({ "force": true }))),
         ("token", with_body("POST /v1/tokens", json!({ "uses": 2, "ttl_ms": 60_000 }))),

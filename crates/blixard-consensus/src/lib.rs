@@ -13,6 +13,7 @@ mod fence;
 mod files;
 mod heartbeats;
 pub mod leader;
+mod level_gate;
 mod link;
 mod log;
 mod machine;
@@ -59,6 +60,7 @@ use fence::Fence;
 pub use files::prepare;
 use files::{LOG_FILE, STATE_FILE, storage_error};
 use heartbeats::Voters;
+use level_gate::LevelGate;
 pub use link::{Incoming, Link, Outgoing};
 use log::LogView;
 pub use log::{LogStore, Rewrite};
@@ -103,6 +105,7 @@ pub struct Raft<E: Environment = Real> {
     node: NodeId,
     raft: OpenRaft<E>,
     machine: Machine<E>,
+    gate: LevelGate<E>,
     held_log: Weak<()>,
     log_view: LogView,
     fence: Fence,
@@ -184,6 +187,7 @@ impl<E: Environment> Raft<E> {
         Ok(Self {
             node,
             raft,
+            gate: LevelGate::new(machine.clone()),
             machine,
             held_log,
             log_view,
@@ -215,7 +219,7 @@ impl<E: Environment> Raft<E> {
     fn server_context(&self) -> server::ServerContext<E> {
         let (detector, fence) = (self.detector.clone(), self.fence.clone());
         let (raft, link, partial) = (self.raft.clone(), self.link.clone(), self.partial.clone());
-        server::ServerContext { raft, detector, fence, link, partial }
+        server::ServerContext { raft, gate: self.gate.clone(), detector, fence, link, partial }
     }
 
     /// Returns the node id under which the group knows this node's key, if it differs from the id that this node was
@@ -265,8 +269,9 @@ impl<E: Environment> Raft<E> {
         let propose = async {
             let trace = TraceContext::current();
             let request = Request::Propose(bytes.clone(), trace);
-            let written =
-                self.with_leader(&request, || server::propose_locally(&self.raft, bytes.clone(), trace)).await?;
+            let written = self
+                .with_leader(&request, || server::propose_locally(&self.raft, &self.gate, bytes.clone(), trace))
+                .await?;
             let (index, outcome) = written;
             self.caught_up(index).await.map_err(|reason| ConsensusError::Unknown { reason })?;
             Ok(outcome)

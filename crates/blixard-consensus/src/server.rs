@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_core::{Command, FeatureLevel};
 use blixard_runtime::trace::{self, TraceContext};
 use blixard_transport::Connection;
 use bytes::{Bytes, BytesMut};
@@ -21,6 +22,7 @@ use tracing::{Instrument, info_span};
 use super::environment::{Environment, Group, LogId, Logged, Snapshot};
 use super::failure_detector::FailureDetector;
 use super::fence::Fence;
+use super::level_gate::LevelGate;
 use super::link::{Incoming, Link, Outgoing};
 use super::machine::OpenRaft;
 use super::network::snapshot_timeout;
@@ -43,6 +45,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub(super) struct ServerContext<E: Environment> {
     pub(super) raft: OpenRaft<E>,
+    pub(super) gate: LevelGate<E>,
     pub(super) detector: FailureDetector,
     pub(super) fence: Fence,
     pub(super) link: Arc<dyn Link>,
@@ -139,7 +142,7 @@ async fn serve_requests<E: Environment>(
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext { raft, detector, fence, link, partial } = context;
+    let ServerContext { raft, gate, detector, fence, link, partial } = context;
     fn put<T: Serialize>(out: &mut BytesMut, answer: Result<T, impl std::fmt::Display>) -> io::Result<()> {
         put_frame(out, &answer.map_err(|error| error.to_string()))
     }
@@ -181,7 +184,9 @@ async fn serve_requests<E: Environment>(
                 fence.admit_leader(&raft, *request.from_leader(), None).await?;
                 put(&mut out, raft.handle_transfer_leader(request).await)?;
             }
-            Request::Propose(command, trace) => put_frame(&mut out, &propose_locally(&raft, command, trace).await)?,
+            Request::Propose(command, trace) => {
+                put_frame(&mut out, &propose_locally(&raft, &gate, command, trace).await)?
+            }
             Request::ReadIndex => put_frame(&mut out, &read_index_locally(&raft).await)?,
             Request::RoundTrips => {
                 let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -190,6 +195,7 @@ async fn serve_requests<E: Environment>(
                 put_frame(&mut out, &all)?;
             }
             Request::Process => put_frame(&mut out, &link.incarnation())?,
+            Request::Level => put_frame(&mut out, &FeatureLevel::LATEST.number())?,
         }
         in_time::<E, _>(ANSWER_TIMEOUT, send.write_all(&out)).await?;
     }
@@ -199,6 +205,7 @@ async fn serve_requests<E: Environment>(
 /// Writes a command if this node leads. Returns the index of its log entry, and its outcome.
 pub(super) async fn propose_locally<E: Environment>(
     raft: &OpenRaft<E>,
+    gate: &LevelGate<E>,
     command: Bytes,
     trace: Option<TraceContext>,
 ) -> Forwarded<(u64, blixard_core::Outcome)> {
@@ -206,15 +213,19 @@ pub(super) async fn propose_locally<E: Environment>(
         return Forwarded::Failed(format!("a command of {} bytes is too large", command.len()));
     }
     // An entry that a replica cannot decode would stop it for good.
-    if let Err(error) = blixard_core::Command::decode(&command) {
-        return Forwarded::Failed(format!("the leader cannot read the command: {error}"));
-    }
+    let change = match Command::decode(&command) {
+        Ok(command) => command.change,
+        Err(error) => return Forwarded::Failed(format!("the leader cannot read the command: {error}")),
+    };
     let span = trace::under(trace, || info_span!(target: trace::TARGET, "write"));
     // A leader that exports no spans still passes on the trace context of the command.
     let write = async { raft.client_write(Logged(command, TraceContext::current().or(trace))).await };
     // Without a majority, openraft would wait for ever, and requests of other nodes would pile up here.
-    let Ok(written) = E::timeout(super::ANSWER_TIMEOUT, write.instrument(span)).await else {
-        return Forwarded::Failed(format!("no majority agreed within {} s", super::ANSWER_TIMEOUT.as_secs()));
+    let written = match E::timeout(super::ANSWER_TIMEOUT, gate.pass(raft, &change, write.instrument(span))).await {
+        Ok(Ok(written)) => written,
+        // There is no entry for the caller to wait for.
+        Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
+        Err(_) => return Forwarded::Failed(format!("no majority agreed within {} s", super::ANSWER_TIMEOUT.as_secs())),
     };
     match written {
         Ok(written) => match written.data.0 {
@@ -253,7 +264,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
-        let answer = propose_locally(&raft.raft, Bytes::from_static(b"\xffno command"), None).await;
+        let answer = propose_locally(&raft.raft, &raft.gate, Bytes::from_static(b"\xffno command"), None).await;
         assert!(matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot read")), "{answer:?}");
         raft.barrier().await.unwrap();
     }

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use blixard_core::{
+    Actor, Capacity, Change, Client, ClientRole, ClusterId, Command, Node, Resources, Settings, UnixMs,
+};
 use blixard_transport::{SecretKey, TransportConfig};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage, RaftLogStorageExt};
 use openraft::{EntryPayload, Membership, OptionalSend, RaftLogReader};
@@ -62,6 +65,40 @@ pub async fn single_leader(dir: &Path, transport: &Transport) -> Raft {
     // The membership cannot change before the first one is committed.
     raft.barrier().await.unwrap();
     raft
+}
+
+/// Record of a small node.
+pub fn node(id: NodeId, endpoint: EndpointId, version: &str) -> Node {
+    Node {
+        id,
+        endpoint,
+        addresses: vec![],
+        relay_url: None,
+        capacity: Capacity {
+            physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
+            overcommit_vcpus_percent: 100,
+            overcommit_memory_percent: 100,
+            overcommit_disk_percent: 100,
+        },
+        labels: BTreeMap::new(),
+        shares_images: true,
+        version: version.into(),
+        joined_at: UnixMs(0),
+    }
+}
+
+/// A command of [`NODE`].
+pub fn command(change: Change) -> Command {
+    Command { request: None, at: UnixMs(0), by: Actor::Node(NODE), change }
+}
+
+/// Writes the first command of a cluster with this member, and returns the id of the cluster.
+pub async fn create_cluster(raft: &Raft, node: Node) -> ClusterId {
+    let cluster = ClusterId([1; 32]);
+    let client = Client { key: absent(), name: "user".into(), added_at: UnixMs(0), role: ClientRole::Admin };
+    let change = Change::InitCluster { cluster, node, client, settings: Settings::default() };
+    raft.propose(&command(change)).await.unwrap().unwrap();
+    cluster
 }
 
 /// A group whose leader ended during a change of voters: the last entry of its log has both the old and the new ones.

@@ -59,6 +59,8 @@ pub(super) enum Request<E: Environment> {
         from: u64,
         len: u64,
     },
+    /// Asks for the highest feature level that the receiver's process can read.
+    Level,
 }
 
 /// Answer of the leader to a forwarded request.

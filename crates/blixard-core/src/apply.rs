@@ -3,11 +3,15 @@
 //! Apply is total and deterministic. It reads only the state and the command, has no side effects, and answers every
 //! command that can be decoded. Either it makes the whole change, or it rejects the command and changes nothing but the
 //! audit trail and the kept answers.
+//!
+//! These two store rejections with their texts. So the texts here and in `limits.rs` must stay as they were released,
+//! or replicas of different releases would differ.
 
 mod audit;
 mod cluster;
 mod history;
 mod images;
+mod level;
 mod nodes;
 mod tokens;
 mod vms;
@@ -63,6 +67,7 @@ impl State {
             return Err(Rejection::NoCluster);
         }
         self.check_role(by, &command.change)?;
+        self.check_level(&command.change)?;
         match &command.change {
             Change::InitCluster { cluster, .. } => Err(Rejection::ClusterExists(*cluster)),
             Change::ChangeSettings(settings) => self.change_settings(settings),
@@ -123,6 +128,7 @@ impl State {
                 check_reporter(by, *node)?;
                 self.record_boot(*image, record)
             }
+            Change::RaiseLevel { level } => self.raise_level(*level),
         }
     }
 

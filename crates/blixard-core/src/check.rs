@@ -43,6 +43,8 @@ impl State {
         let lost = self.history.lost.iter().find(|node| !self.nodes.contains_key(node));
         ensure(lost.is_none(), || format!("node {lost:?} is noted as lost, but is not a member"))?;
         self.check_nodes()?;
+        let is_readable = self.nodes.values().all(|node| self.level.is_readable_by(&node.version));
+        ensure(is_readable, || format!("a member cannot read feature level {}", self.level))?;
         let has_admin = self.clients.values().any(|client| client.role == ClientRole::Admin);
         ensure(has_admin, || "the cluster has no admin".into())?;
         ensure(self.clients.iter().all(|(key, client)| *key == client.key), || "a client has two keys".into())?;

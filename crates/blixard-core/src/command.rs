@@ -1,17 +1,16 @@
 //! Commands: the only way in which cluster state changes.
 //!
 //! A command carries all input of apply, time and ids included, because apply reads nothing else but the state. Every
-//! node's log stores encoded commands, so variants and fields are only ever added at the end, under a new
-//! [`Command::FORMAT`].
+//! node's log stores encoded commands, so the variants of feature level 1 never change, and new ones go to the end.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AuditOperation, BootRecord, Client, ClientRole, ClusterId, ContentHash, DocumentsSecret, EndpointId, Image,
-    ImageId, LogPosition, Node, NodeId, Note, Observed, PrefetchReason, Rejection, RequestId, SecretHash, Settings,
-    Token, TokenId, UnixMs, VmId, VmName, VmSpec,
+    Actor, AuditOperation, BootRecord, Client, ClientRole, ClusterId, ContentHash, DocumentsSecret, EndpointId,
+    FeatureLevel, Image, ImageId, LogPosition, Node, NodeId, Note, Observed, PrefetchReason, Rejection, RequestId,
+    SecretHash, Settings, Token, TokenId, UnixMs, VmId, VmName, VmSpec,
 };
 
 /// Identity of a request.
@@ -224,9 +223,50 @@ pub enum Change {
         /// The last log entry before the recovery.
         after: LogPosition,
     },
+    /// Raises the feature level. The leader decides this when all members can read the level.
+    RaiseLevel {
+        /// The level above the present one.
+        level: FeatureLevel,
+    },
 }
 
 impl Change {
+    /// Returns the lowest feature level whose releases can read this change.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Self::InitCluster { .. }
+            | Self::ChangeSettings(_)
+            | Self::CreateToken(_)
+            | Self::RevokeToken(_)
+            | Self::AdmitNode { .. }
+            | Self::UpdateNode(_)
+            | Self::RemoveNode { .. }
+            | Self::GrantClient(_)
+            | Self::RevokeClient(_)
+            | Self::AddImage(_)
+            | Self::DeleteImage(_)
+            | Self::WantCopy { .. }
+            | Self::ReportCopy { .. }
+            | Self::CreateVm { .. }
+            | Self::StartVm(_)
+            | Self::StopVm { .. }
+            | Self::RestartVm { .. }
+            | Self::DeleteVm(_)
+            | Self::PlaceVm { .. }
+            | Self::ReportVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::Note(_)
+            | Self::SetDocumentsSecret(_)
+            | Self::ReleaseCopy { .. }
+            | Self::RecordDeed { .. }
+            | Self::RecordBoot { .. }
+            | Self::Prefetch { .. }
+            | Self::EndPrefetch { .. }
+            | Self::Recover { .. } => FeatureLevel::FIRST,
+            Self::RaiseLevel { level } => FeatureLevel::SECOND.max(*level),
+        }
+    }
+
     /// Returns the least role of a client that may request this change. Returns `None` for decisions and reports, which
     /// only nodes may propose.
     pub fn least_role(&self) -> Option<ClientRole> {
@@ -259,7 +299,8 @@ impl Change {
             | Self::RecordBoot { .. }
             | Self::Prefetch { .. }
             | Self::EndPrefetch { .. }
-            | Self::Recover { .. } => None,
+            | Self::Recover { .. }
+            | Self::RaiseLevel { .. } => None,
         }
     }
 }
@@ -282,52 +323,3 @@ pub enum Answer {
 
 /// Outcome of applying a command. Equal on every replica.
 pub type Outcome = Result<Answer, Rejection>;
-
-/// Error for an encoded command or state that cannot be decoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// It was written by a version of Blixard with a format that this version does not know.
-    #[error("written in format {found}, and this version of Blixard reads format {known}: run the newer version")]
-    Format {
-        /// The format found.
-        found: u8,
-        /// The format this version reads.
-        known: u8,
-    },
-    /// It is damaged.
-    #[error("damaged: {0}")]
-    Damaged(String),
-}
-
-/// Encodes a value behind a leading format byte.
-pub(crate) fn encode<T: Serialize>(format: u8, value: &T) -> Vec<u8> {
-    postcard::to_extend(value, vec![format]).expect("plain data always encodes into memory")
-}
-
-/// Decodes the output of [`encode`], and rejects bytes that follow the value.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(known: u8, bytes: &'a [u8]) -> Result<T, DecodeError> {
-    let (format, body) = bytes.split_first().ok_or_else(|| DecodeError::Damaged("empty".into()))?;
-    if *format != known {
-        return Err(DecodeError::Format { found: *format, known });
-    }
-    let (value, rest) = postcard::take_from_bytes(body).map_err(|error| DecodeError::Damaged(error.to_string()))?;
-    if rest.is_empty() { Ok(value) } else { Err(DecodeError::Damaged(format!("{} bytes too many", rest.len()))) }
-}
-
-impl Command {
-    /// The format of encoded commands.
-    pub const FORMAT: u8 = 1;
-
-    /// Encodes the command for the log.
-    pub fn encode(&self) -> Vec<u8> {
-        encode(Self::FORMAT, self)
-    }
-
-    /// Decodes a command from the log.
-    ///
-    /// # Errors
-    /// When it was written in another format, or is damaged.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode(Self::FORMAT, bytes)
-    }
-}

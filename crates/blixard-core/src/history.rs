@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Actor, ClientRole, ImageId, ImageName, NodeId, Settings, TokenId, UnixMs, VmId, VmName};
+use crate::{Actor, ClientRole, FeatureLevel, ImageId, ImageName, NodeId, Settings, TokenId, UnixMs, VmId, VmName};
 
 /// Event in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,6 +237,11 @@ pub enum EventKind {
         /// True if packets go directly from host to host, false if they go through a relay or other nodes.
         is_direct: bool,
     },
+    /// The feature level rose.
+    LevelRaised {
+        /// The new level.
+        level: FeatureLevel,
+    },
 }
 
 /// Order of a user to a vm.
@@ -289,6 +294,7 @@ impl EventKind {
             Self::ImageAhead { .. } => "image ahead",
             Self::Recovered { .. } => "cluster recovered",
             Self::PathChanged { .. } => "path changed",
+            Self::LevelRaised { .. } => "level raised",
         }
     }
 

@@ -17,10 +17,12 @@ mod command;
 mod copies;
 mod document;
 mod fit;
+mod format;
 mod handover;
 mod history;
 mod ids;
 mod image;
+mod level;
 pub mod limits;
 mod log;
 mod membership;
@@ -42,13 +44,14 @@ pub use audit::AuditOperation as Deed;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
-pub use command::{Answer, Change, Command, DecodeError, Outcome, RequestKey};
+pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use copies::COPY_LOST_AFTER_MS;
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
     GuestPath, GuestPathError,
 };
 pub use fit::{Fit, RefusalReason, Resource};
+pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
@@ -56,6 +59,7 @@ pub use ids::{
     TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
+pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
 pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, STEADY_AFTER_MS};
 pub use names::NameError;

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{decode, encode};
 use crate::{
-    Audit, BootRecord, Client, ClusterId, DecodeError, DocumentsSecret, EndpointId, History, Image, ImageId, ImageName,
-    LogPosition, Node, NodeId, Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId,
-    VmName,
+    Audit, BootRecord, Client, ClusterId, DocumentsSecret, EndpointId, FeatureLevel, History, Image, ImageId,
+    ImageName, LogPosition, Node, NodeId, Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId,
+    Vm, VmId, VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -45,36 +44,14 @@ pub struct State {
     pub starts: BTreeMap<ImageId, BTreeMap<String, Starts>>,
     /// Last log position before each of the last recoveries of the cluster, oldest first.
     pub recoveries: VecDeque<LogPosition>,
-    /// Events. This is the last field, because [`State::digest`] leaves it out.
+    /// Events. This is the last field of format 1, because [`State::digest`] leaves it out.
     pub history: History,
+    /// Feature level. This field and all later ones are sections of a snapshot: see `format.rs`.
+    #[serde(skip)]
+    pub level: FeatureLevel,
 }
 
 impl State {
-    /// The format of encoded state.
-    pub const FORMAT: u8 = 1;
-
-    /// Encodes the state for a snapshot.
-    pub fn encode(&self) -> Vec<u8> {
-        encode(Self::FORMAT, self)
-    }
-
-    /// Decodes the state of a snapshot.
-    ///
-    /// # Errors
-    /// When it was written in another format, or is damaged.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode(Self::FORMAT, bytes)
-    }
-
-    /// Computes the BLAKE3 hash of the encoded state without its history. Two replicas have the same digest exactly
-    /// when they agree on everything else. Restarts and elections are part of the history, so they do not change the
-    /// digest.
-    pub fn digest(&self) -> [u8; 32] {
-        let encoded = self.encode();
-        let history = postcard::to_stdvec(&self.history).expect("plain data always encodes into memory");
-        *blake3::hash(&encoded[..encoded.len() - history.len()]).as_bytes()
-    }
-
     /// Returns the vm with this name.
     pub fn vm_named(&self, name: &VmName) -> Option<&Vm> {
         self.vms.values().find(|vm| vm.name == *name)

@@ -1,10 +1,11 @@
-//! Tasks of the leader besides the log: the choice of voters, the placement of vms, and the copies of images.
+//! Tasks of the leader besides the log: voters, the placement of vms, copies of images, and the feature level.
 //!
 //! [`blixard_core`] takes all decisions. While its node leads, this module requests them and writes them to the log. It
 //! runs after changes of the state and at a regular interval, because a node that stops answering does not change the
 //! state. It stops when its task is dropped. A decision that could not be written is taken again in the next round.
 mod handover;
 mod leader_term;
+mod level;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,6 +50,10 @@ fn schedulable_nodes(view: &GroupView, members: &BTreeSet<NodeId>, leader_ms: u6
 
 /// Does the leader's work whenever this node leads. Never returns.
 pub async fn run<E: Environment>(raft: Raft<E>, metrics: Arc<Metrics>) {
+    futures::future::join(run_rounds(&raft, &metrics), level::raise_to_latest(&raft)).await;
+}
+
+async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
     let mut applied = raft.watch();
     let mut leader_term: Option<LeaderTerm> = None;
     let turns = metrics.turns_of(LEADER_LOOP);
@@ -67,7 +72,7 @@ pub async fn run<E: Environment>(raft: Raft<E>, metrics: Arc<Metrics>) {
             let held = leader_term.insert(held);
             held.record(&view, now);
             metrics.leader_rounds.inc();
-            if let Err(error) = run_round(&raft, &view, held, now).await {
+            if let Err(error) = run_round(raft, &view, held, now).await {
                 metrics.leader_failures.inc();
                 tracing::warn!(error = format!("{error:#}"), "failed to carry out a decision of the leader; retrying");
             }

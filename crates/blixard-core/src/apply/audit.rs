@@ -99,7 +99,8 @@ impl State {
             | Change::ReleaseCopy { .. }
             | Change::RecordBoot { .. }
             | Change::Prefetch { .. }
-            | Change::EndPrefetch { .. } => return None,
+            | Change::EndPrefetch { .. }
+            | Change::RaiseLevel { .. } => return None,
         })
     }
 }

@@ -75,6 +75,7 @@ impl State {
             Change::ForgetVm { id, .. } => {
                 self.vm_name(*id).map(|vm| EventKind::VmDeleted { vm }).into_iter().collect()
             }
+            Change::RaiseLevel { level } if *level > self.level => one(EventKind::LevelRaised { level: *level }),
             Change::Note(note) => self.note_events(command, note),
             Change::ChangeSettings(_)
             | Change::RevokeToken(_)
@@ -84,7 +85,8 @@ impl State {
             | Change::SetDocumentsSecret(_)
             | Change::RecordDeed { .. }
             | Change::RecordBoot { .. }
-            | Change::EndPrefetch { .. } => Vec::new(),
+            | Change::EndPrefetch { .. }
+            | Change::RaiseLevel { .. } => Vec::new(),
         }
     }
 

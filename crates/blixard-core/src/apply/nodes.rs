@@ -22,6 +22,7 @@ impl State {
         if self.removed.contains(&node.endpoint) {
             return Err(Rejection::NodeRemoved);
         }
+        self.check_version(node)?;
         if let Some(known) = self.nodes.get(&node.id) {
             if known.endpoint != node.endpoint {
                 return Err(Rejection::NodeIdTaken(node.id));
@@ -52,6 +53,7 @@ impl State {
     /// numbers keep the scheduler from placing more vms there.
     pub(super) fn update_node(&mut self, node: &Node) -> Outcome {
         limits::node(node)?;
+        self.check_version(node)?;
         let known = self.nodes.get_mut(&node.id).ok_or(Rejection::UnknownNode(node.id))?;
         if known.endpoint != node.endpoint {
             return Err(Rejection::NodeIdTaken(node.id));

@@ -75,6 +75,9 @@ impl fmt::Display for EventKind {
             Self::PathChanged { node, to, is_direct: false } => {
                 write!(f, "nodes {node} and {to} reach each other through a relay or other nodes alone")
             }
+            Self::LevelRaised { level } => {
+                write!(f, "the feature level rose to {level}: nodes need Blixard {} or newer", level.first_release())
+            }
             Self::ImageAhead { image, node, reason } => {
                 write!(f, "node {node} is to fetch image {image} ahead of need: {reason}")
             }

@@ -1,17 +1,16 @@
 //! Tests that the encodings in logs and snapshots, which are kept for years, do not change by a single byte.
 //!
-//! `tests/golden/` has one command for each kind of change and one whole state, as hexadecimal text. A difference means
-//! that a node could no longer read what it wrote before. In that case, give the format a new number instead. For a new
-//! kind of change, run this test once with `BLIXARD_BLESS=1` to create its file. This rewrites all files, so check the
-//! difference in the review.
+//! `tests/golden/` has one command for each kind of change and a whole state in each format, as hexadecimal text. A
+//! difference means that a node could no longer read what it wrote before. `BLIXARD_BLESS=1` creates the file of a new
+//! kind of change, and never changes an existing one.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command, ConfigFile,
-    DocumentsSecret, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason, RestartPolicy, SecretHash, Seed,
-    Settings, State, Strategy, Token, TokenId, UnixMs, VmId, VmSpec,
+    DocumentsSecret, FeatureLevel, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason, RestartPolicy,
+    SecretHash, Seed, Settings, State, Strategy, Token, TokenId, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
@@ -23,8 +22,7 @@ fn check(name: &str, bytes: &[u8]) {
     let lines: Vec<&str> = hex.as_bytes().chunks(LINE_DIGITS).map(|line| std::str::from_utf8(line).unwrap()).collect();
     let text = lines.join("\n") + "\n";
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.hex"));
-    if std::env::var_os("BLIXARD_BLESS").is_some() {
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    if std::env::var_os("BLIXARD_BLESS").is_some() && !path.exists() {
         std::fs::write(&path, &text).unwrap();
     }
     let known = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
@@ -129,6 +127,7 @@ fn changes() -> Vec<(&'static str, Change)> {
             lost: [NodeId(1), NodeId(2)].into(),
             after: LogPosition { term: 7, index: 300 },
         },
+        Change::RaiseLevel { level: FeatureLevel::SECOND },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -166,6 +165,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::Prefetch { .. } => "prefetch",
         Change::EndPrefetch { .. } => "end_prefetch",
         Change::Recover { .. } => "recover",
+        Change::RaiseLevel { .. } => "raise_level",
     }
 }
 
@@ -180,10 +180,9 @@ fn each_kind_of_command_keeps_its_encoding() {
         assert_eq!(Command::decode(&command.encode()), Ok(command));
         files.insert(format!("command_{file}.hex"));
     }
-    files.insert("state.hex".into());
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let found = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let found: BTreeSet<String> = found.filter(|name| name != "state.hex").chain(["state.hex".to_owned()]).collect();
+    let found: BTreeSet<String> = found.filter(|name| !name.starts_with("state")).collect();
     assert_eq!(found, files, "each kind of change has one file, and there are no others");
 }
 
@@ -241,5 +240,14 @@ fn the_whole_state_keeps_its_encoding() {
     assert!(state.audit.entries.iter().any(|entry| entry.rejection.is_some()) && state.audit.entries.len() > 5);
     assert!(state.history.events.len() > 10 && state.history.leader.is_some() && !state.history.lost.is_empty());
     check("state", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn the_state_of_level_2_keeps_its_encoding() {
+    let mut state = full_state();
+    crate::level::upgrade_all(&mut state);
+    state.apply(&crate::level::raise()).unwrap();
+    check("state_level_2", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

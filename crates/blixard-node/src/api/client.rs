@@ -3,6 +3,7 @@
 mod access;
 mod cache;
 mod catalogs;
+mod cluster;
 mod connect;
 mod console;
 mod documents;
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use axum::body::Body;
-use blixard_core::{EndpointId, ImageName, NodeId, RequestId, Settings, VmName};
+use blixard_core::{EndpointId, ImageName, RequestId, VmName};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -37,8 +38,7 @@ pub use guests::{LogStart, VmLog};
 use super::REQUEST_HEADER;
 use super::fault::{Fault, FaultKind};
 use super::views::{
-    AddImage, BlobView, ClusterView, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView,
-    RemoveNode, StopVm, TransferLeader, VmView,
+    AddImage, BlobView, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm, VmView,
 };
 use blixard_runtime::trace::{self, TraceContext};
 use blixard_transport::{PeerAddress, SecretKey, Transport, TransportConfig, http as wire};
@@ -208,25 +208,44 @@ impl Client {
                 .header(REQUEST_HEADER, RequestId(id).to_string());
             request.body(Body::from(body.clone())).map_err(unreachable)
         };
-        let mut tries = 0;
+        let body = self.exchange(&request, ANSWER_BYTES_MAX, was_lost).await?;
+        let body = if body.is_empty() { b"null" } else { &body[..] };
+        serde_json::from_slice(body).context("read its JSON").map_err(ClientError::Unreadable)
+    }
+
+    /// Returns the body of the response to a request that may be repeated. Retries when the connection is lost or the
+    /// node stops, and then sets `was_lost`.
+    async fn exchange(
+        &self,
+        request: &(dyn Fn() -> Result<Request<Body>, ClientError> + Sync),
+        bytes_max: usize,
+        was_lost: &mut bool,
+    ) -> Result<Bytes, ClientError> {
+        let attempt = || async {
+            let body = Limited::new(self.once(request()?).await?.into_body(), bytes_max).collect().await;
+            Ok(body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes())
+        };
+        let in_time = || async {
+            let late = || ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
+            tokio::time::timeout(ANSWER_TIMEOUT, attempt()).await.unwrap_or_else(|_| Err(late()))
+        };
+        let (mut tries, mut interrupted) = (0, None);
         loop {
             tries += 1;
-            let attempt = || async {
-                let answer = self.once(request()?).await?;
-                let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-                let body = body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes();
-                let body = if body.is_empty() { b"null" } else { &body[..] };
-                serde_json::from_slice(body).context("read its JSON").map_err(ClientError::Unreadable)
-            };
-            let in_time = || async {
-                let late = || ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
-                tokio::time::timeout(ANSWER_TIMEOUT, attempt()).await.unwrap_or_else(|_| Err(late()))
-            };
             match self.retry_while_busy(in_time).await {
                 Err(ClientError::Lost(_)) if tries < TRIES_MAX => *was_lost = true,
+                Err(ClientError::Fault(fault)) if fault.is_from_stopping_node() && tries < TRIES_MAX => {
+                    *was_lost = true;
+                    if fault.kind != FaultKind::NoLeader {
+                        interrupted = Some(fault);
+                    }
+                    self.prefer_next();
+                }
                 // A node that responded a moment ago is probably restarting. A node that never responded is probably
                 // down.
                 Err(ClientError::Unreachable(_)) if *was_lost && tries < TRIES_MAX => {}
+                // Only the fault of the interrupted try says whether the request may have taken effect.
+                Err(error) if error.is_passing() => return Err(interrupted.map_or(error, ClientError::Fault)),
                 answer => return answer,
             }
             tokio::time::sleep(RETRY_WAIT).await;
@@ -247,50 +266,6 @@ impl Client {
 
     async fn stream(&self, path: &str) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
         Ok(bytes_of(self.open_stream(path).await?))
-    }
-
-    /// Returns the cluster: current as of this call, or with `stale` as the queried node last knew it.
-    ///
-    /// # Errors
-    /// See [`ClientError`], as for all requests.
-    pub async fn cluster(&self, stale: bool) -> Result<ClusterView, ClientError> {
-        self.get(&format!("/v1/cluster?stale={stale}")).await
-    }
-
-    /// Changes the settings of the cluster.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn change_settings(&self, settings: &Settings) -> Result<ClusterView, ClientError> {
-        self.call(Method::PUT, "/v1/cluster/settings", Some(settings)).await
-    }
-
-    /// Transfers leadership to another voter, and returns the new leader.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
-        self.call(Method::POST, "/v1/cluster/leader", Some(&TransferLeader { to })).await
-    }
-
-    /// Removes the node that receives the request from the cluster, and returns it. The node then stops.
-    ///
-    /// # Errors
-    /// See [`ClientError`]. [`Ambiguous`](ClientError::Ambiguous) when the client knows more than one node: if the
-    /// intended one is unreachable, another one would leave in its place.
-    pub async fn leave(&self, force: bool) -> Result<NodeId, ClientError> {
-        if self.peers.len() > 1 {
-            return Err(ClientError::Ambiguous(self.peers.len()));
-        }
-        self.call(Method::POST, "/v1/cluster/leave", Some(&RemoveNode { force })).await
-    }
-
-    /// Removes a node from the cluster.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ClientError> {
-        self.call(Method::POST, &format!("/v1/nodes/{node}/remove"), Some(&RemoveNode { force })).await
     }
 
     /// Uploads a blob. It is sent once: the caller has to restart an interrupted upload.

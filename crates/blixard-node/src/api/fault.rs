@@ -86,6 +86,13 @@ impl Fault {
         Self::new(FaultKind::Internal, "the result of the command has the wrong type")
     }
 
+    /// Returns true if the node stopped while it worked on the request, as it does for an upgrade. Only the message
+    /// shows this, because clients of release 0.1.0 cannot decode a new kind.
+    pub(super) fn is_from_stopping_node(&self) -> bool {
+        matches!(self.kind, FaultKind::Unknown | FaultKind::NoLeader | FaultKind::Internal)
+            && self.message.contains("this node's consensus has stopped")
+    }
+
     /// Creates a fault about a request that is malformed or exceeds a limit.
     pub fn bad_request(what: impl fmt::Display) -> Self {
         Self::new(FaultKind::BadRequest, what)

@@ -334,28 +334,11 @@ pub(crate) async fn send_request(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use blixard_core::{Capacity, Client, ClientRole, Resources, Settings, UnixMs};
-
     use super::*;
     use blixard_consensus::testing;
 
     fn node(endpoint: EndpointId) -> Node {
-        Node {
-            id: NodeId(2),
-            endpoint,
-            addresses: vec![([192, 0, 2, 1], 7002).into()],
-            relay_url: None,
-            capacity: Capacity {
-                physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
-                overcommit_vcpus_percent: 100,
-                overcommit_memory_percent: 100,
-                overcommit_disk_percent: 100,
-            },
-            labels: BTreeMap::new(),
-            shares_images: true,
-            version: "0.1.0".into(),
-            joined_at: UnixMs(0),
-        }
+        Node { addresses: vec![([192, 0, 2, 1], 7002).into()], ..testing::node(NodeId(2), endpoint, "0.1.0") }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -363,11 +346,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (member, running) = (testing::transport().await, testing::transport().await);
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
-        let (cluster, known) = (ClusterId([1; 32]), node(running.id()));
-        let client = Client { key: member.id(), name: "user".into(), added_at: UnixMs(0), role: ClientRole::Admin };
-        let change = Change::InitCluster { cluster, node: known.clone(), client, settings: Settings::default() };
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(testing::NODE), change };
-        raft.propose(&command).await.unwrap().unwrap();
+        let known = node(running.id());
+        let cluster = testing::create_cluster(&raft, known.clone()).await;
         // The node's first process answers other members.
         let answering = testing::single_leader(&dir.path().join("running"), &running).await;
         running.access().add_members([member.id()]);

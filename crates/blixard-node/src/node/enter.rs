@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use blixard_core::{
     Actor, Change, Client, ClientRole, ClusterId, Command, DocumentsSecret, Generation, Node as NodeRecord, NodeId,
-    Rejection,
+    Rejection, State,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -159,6 +159,10 @@ impl JoinContext<'_> {
             let node = NodeRecord { joined_at: clock::now(), ..self.record.clone() };
             let init = Change::InitCluster { cluster, node, client, settings: self.config.cluster };
             self.write(init).await?;
+        }
+        // The leader would do this a moment later, but a new cluster should have all features when it is ready.
+        while let Some(level) = self.raft.read(State::plan_level) {
+            self.write(Change::RaiseLevel { level }).await?;
         }
         if self.raft.read(|state| state.documents_secret.is_none()) {
             let mut secret = [0; 32];
@@ -368,8 +372,6 @@ pub(super) async fn hello(
 mod tests {
     use std::sync::Arc;
 
-    use blixard_core::Settings;
-
     use super::super::upkeep::tests::record;
     use super::*;
     use blixard_consensus::testing;
@@ -381,11 +383,8 @@ mod tests {
         let (member, caller) = (testing::transport().await, testing::transport().await);
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
         // The state names only the caller.
-        let (cluster, me) = (ClusterId([1; 32]), record(NodeId(2), caller.id()));
-        let client = Client { key: member.id(), name: "user".into(), added_at: clock::now(), role: ClientRole::Admin };
-        let change = Change::InitCluster { cluster, node: me.clone(), client, settings: Settings::default() };
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(testing::NODE), change };
-        raft.propose(&command).await.unwrap().unwrap();
+        let me = record(NodeId(2), caller.id());
+        let cluster = testing::create_cluster(&raft, me.clone()).await;
         member.serve(vec![(Protocol::Join, join::handler(raft.clone(), member.clone(), Arc::default()))]);
 
         for is_lost in [false, true] {

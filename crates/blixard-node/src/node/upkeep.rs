@@ -324,10 +324,8 @@ fn silent_members(view: &GroupView) -> BTreeSet<NodeId> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(super) mod tests {
-    use std::collections::BTreeMap;
     use std::sync::atomic::Ordering;
 
-    use blixard_core::{Capacity, Resources, UnixMs};
     use blixard_hypervisor::FakeDriver;
 
     use super::*;
@@ -337,22 +335,7 @@ pub(super) mod tests {
     use blixard_transport::SecretKey;
 
     pub(crate) fn record(id: NodeId, endpoint: EndpointId) -> NodeRecord {
-        NodeRecord {
-            id,
-            endpoint,
-            addresses: vec![],
-            relay_url: None,
-            capacity: Capacity {
-                physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
-                overcommit_vcpus_percent: 100,
-                overcommit_memory_percent: 100,
-                overcommit_disk_percent: 100,
-            },
-            labels: BTreeMap::new(),
-            shares_images: true,
-            version: "0.1.0".into(),
-            joined_at: UnixMs(0),
-        }
+        testing::node(id, endpoint, "0.1.0")
     }
 
     #[tokio::test]

@@ -17,6 +17,7 @@ use crate::bench::{Bench, TIMEOUT, client, endpoint, fault, import, kernel, unti
 /// Lowest role for each request, written independently of the code.
 const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/cluster", Viewer),
+    ("GET", "/v1/cluster/level", Viewer),
     ("PUT", "/v1/cluster/settings", Admin),
     ("POST", "/v1/cluster/leader", Admin),
     ("GET", "/v1/cluster/recovery", Admin),

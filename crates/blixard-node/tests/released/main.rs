@@ -75,6 +75,7 @@ macro_rules! parsed {
 
 mod api;
 mod client;
+mod data;
 mod node;
 mod shares;
 mod transport;
@@ -102,17 +103,23 @@ async fn a_program_creates_and_lists_vms_on_its_own_node() -> anyhow::Result<()>
     Ok(())
 }
 
-/// Starts a node with the fake hypervisor, creates a VM from an empty disk, and lists the VMs.
-async fn create_and_list_vms() -> anyhow::Result<Vec<VmView>> {
-    let dir = tempfile::tempdir()?;
-    let user = UserState::at(dir.path().join("user"));
+/// Starts a node with the fake hypervisor. Tests of this program use different numbers, from 0 to 3.
+async fn start_node(dir: &std::path::Path, number: u16) -> anyhow::Result<(Node, Client)> {
+    let user = UserState::at(dir.join("user"));
     let mut config = Layers::defaults().flag("--id", "id", "1")?.config()?;
     // Each process has its own port, so that several tests can run at the same time.
-    config.bind = ([127, 0, 0, 1], 10_000 + (std::process::id() % 500) as u16 * 4).into();
-    config.data_dir = dir.path().join("node");
+    config.bind = ([127, 0, 0, 1], 10_000 + (std::process::id() % 500) as u16 * 4 + number).into();
+    config.data_dir = dir.join("node");
     config.hypervisor = HypervisorKind::Fake;
     let node = Node::start(config, user.clone()).await?;
     let client = Client::open(user.client_key()?, vec![Registry::read(node.registry())?.address()]).await?;
+    Ok((node, client))
+}
+
+/// Starts a node, creates a VM from an empty disk, and lists the VMs.
+async fn create_and_list_vms() -> anyhow::Result<Vec<VmView>> {
+    let dir = tempfile::tempdir()?;
+    let (node, client) = start_node(dir.path(), 0).await?;
 
     let mut disk = vec![0_u8; 1 << 20];
     // Signature of a boot sector, without which the node refuses the disk.

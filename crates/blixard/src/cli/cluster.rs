@@ -12,6 +12,7 @@ use super::dns;
 use super::output::{self, Output, Table};
 use super::recover::{self, Recover};
 use super::status;
+use super::upgrade;
 use super::values::{self, Ttl, Uses};
 use super::voters;
 
@@ -32,6 +33,17 @@ pub(super) enum Verb {
         /// Show every node. Default for a large cluster: nodes with problems, the voters and some of the others.
         #[arg(long)]
         all: bool,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Plan an upgrade: show the order of the nodes, what each restart interrupts, and what holds the feature level
+    /// back. Changes nothing.
+    #[command(after_help = "Examples:
+  blixard cluster upgrade
+  blixard cluster upgrade -o name       the numbers of the nodes to upgrade, in order
+
+Run it with the new version of Blixard. The plan leads to the newest version among the nodes and this program.")]
+    Upgrade {
         #[command(flatten)]
         output: Output,
     },
@@ -204,10 +216,8 @@ pub(super) enum TokenVerb {
 /// Runs `blixard cluster`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Status { stale, all, output } => {
-            let view = client.cluster(stale).await?;
-            output.show(&view, |view| status::text(view, all), |view| view.nodes.iter().map(|node| node.id).collect())
-        }
+        Verb::Status { stale, all, output } => status::run(client, stale, all, output).await,
+        Verb::Upgrade { output } => upgrade::run(client, output).await,
         Verb::Set(set) => {
             let settings = client.cluster(false).await?.settings;
             let view = client.change_settings(&Settings { copies: set.copies, ..settings }).await?;

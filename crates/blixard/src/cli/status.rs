@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use blixard_node::Role;
-use blixard_node::api::{ClusterView, NodeState, NodeView};
+use blixard_node::api::{Client, ClusterView, NodeState, NodeView};
+use serde::Serialize;
 
-use super::output::{self, Table};
+use super::level::LevelStatus;
+use super::output::{self, Output, Table};
 use super::voters;
 
 /// Number of nodes shown without `--all`: about what fits on a screen below the facts. Nodes with problems are always
@@ -16,6 +18,23 @@ const PROBLEMS_SHOWN_MAX: usize = 40;
 /// Columns to drop on a narrow terminal, the least useful first.
 const DROPPED_FIRST: &[&str] = &["VERSION", "LABELS", "DISK", "ADDRESS", "CONTACT"];
 
+#[derive(Serialize)]
+struct Status {
+    #[serde(flatten)]
+    cluster: ClusterView,
+    feature_level: LevelStatus,
+}
+
+/// Prints the status.
+pub(super) async fn run(client: &Client, stale: bool, all: bool, output: Output) -> anyhow::Result<()> {
+    let (cluster, level) = tokio::try_join!(client.cluster(stale), client.feature_level(stale))?;
+    output.show(
+        &Status { feature_level: LevelStatus::new(level, &cluster), cluster },
+        |status| text(&status.cluster, &status.feature_level, all),
+        |status| status.cluster.nodes.iter().map(|node| node.id).collect(),
+    )
+}
+
 /// Describes the settings of the cluster.
 pub(super) fn settings(view: &ClusterView) -> String {
     let plural = |count: u8, one: &str, many: &str| format!("{count} {}", if count == 1 { one } else { many });
@@ -24,7 +43,7 @@ pub(super) fn settings(view: &ClusterView) -> String {
 }
 
 /// Formats the state of the cluster. Lists every node if `all` is set.
-pub(super) fn text(view: &ClusterView, all: bool) -> String {
+fn text(view: &ClusterView, level: &LevelStatus, all: bool) -> String {
     let mut facts = Table::of_pairs();
     facts.row([&"cluster", &view.cluster_id]);
     let leader = view.leader.map_or_else(|| "none".to_owned(), |leader| format!("node {leader}"));
@@ -43,6 +62,7 @@ pub(super) fn text(view: &ClusterView, all: bool) -> String {
         let versions = versions.iter().map(|(version, count)| format!("{version} on {count}"));
         facts.row([&"versions", &output::list(versions)]);
     }
+    facts.row([&"features", &level.text()]);
     let mut nodes: Vec<&NodeView> = view.nodes.iter().collect();
     nodes.sort_by_key(|node| (problem(node), role_rank(node), node.id));
     let with_problem = nodes.iter().filter(|node| problem(node) < Problem::None).count();
@@ -203,7 +223,7 @@ fn share(used_mib: u64, capacity_mib: u64) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use blixard_core::{BlobHash, ClusterId, EndpointId, NodeId, Resources, Settings};
 
     use super::*;
@@ -230,7 +250,7 @@ mod tests {
     }
 
     /// Returns a cluster with this number of nodes, some of them unreachable.
-    fn cluster(nodes: u64, unreachable: &[u64]) -> ClusterView {
+    pub(crate) fn cluster(nodes: u64, unreachable: &[u64]) -> ClusterView {
         let mut nodes: Vec<NodeView> = (1..=nodes).map(node).collect();
         for id in unreachable {
             let node = &mut nodes[*id as usize - 1];
@@ -253,6 +273,10 @@ mod tests {
             state_digest: BlobHash([5; 32]),
             applied: 1234,
         }
+    }
+
+    fn text(view: &ClusterView, all: bool) -> String {
+        super::text(view, &LevelStatus::new(blixard_node::api::LevelView { level: 1 }, view), all)
     }
 
     /// Returns the first column of the table of nodes.
@@ -282,7 +306,7 @@ mod tests {
         assert!(text.contains("100: 97 ready, 2 unreachable (node 42, 99), 1 joining (node 50)"), "{text}");
         assert!(text.contains("versions  0.1.0 on 99, 0.2.0 on 1"), "{text}");
         assert!(text.ends_with("and 80 more: 80 ready (`--all` shows them)\n"), "{text}");
-        assert_eq!(nodes_in(&super::text(&view, true)).len(), 100);
+        assert_eq!(nodes_in(&self::text(&view, true)).len(), 100);
     }
 
     #[test]

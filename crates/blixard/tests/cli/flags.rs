@@ -40,7 +40,7 @@ fn every_command_shows_examples() {
     let expected = "api openapi|api proxy|catalog follow|catalog list|catalog publish|catalog pull|catalog \
                     unfollow|catalog withdraw|client id|cluster clients|cluster discover|cluster dns-record|cluster \
                     grant|cluster join|cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster set|cluster status|cluster token \
-                    create|cluster token list|cluster token revoke|cluster transfer-leader|cluster \
+                    create|cluster token list|cluster token revoke|cluster transfer-leader|cluster upgrade|cluster \
                     voters|completions|config show|context add|context list|context remove|context show|context \
                     use|doc create|doc delete|doc export|doc get|doc join|doc leave|doc list|doc ls|doc set|doc \
                     share|doc watch|doctor|events|fetch|image cache|image delete|image explain|image export|image \

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::guests;
 use crate::http_client::{self, Answer};
-use crate::program::{CommandResult, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal};
+use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal};
 
 /// Configuration of a test cluster.
 #[derive(Clone, Copy)]
@@ -230,9 +230,14 @@ impl Cluster {
 
     /// Starts a node with additional arguments and environment variables.
     pub(crate) fn spawn_with(&mut self, id: usize, arguments: &[&str], environment: &[(&str, &str)]) {
+        self.spawn_program(PROGRAM, id, arguments, environment);
+    }
+
+    /// Starts a node with any build of the program.
+    pub(crate) fn spawn_program(&mut self, program: &str, id: usize, arguments: &[&str], environment: &[(&str, &str)]) {
         let (number, data_dir) = (id.to_string(), self.data_dir(id));
         let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
-        let mut command = self.env.command(&["node"]);
+        let mut command = self.env.command_of(program, &["node"]);
         let defaults = [
             ("--id", number.as_str()),
             ("--bind", self.address(id)),

@@ -43,5 +43,6 @@ mod service;
 mod swarm;
 mod tracing;
 mod transfer;
+mod upgrade;
 mod witness;
 mod writer;

@@ -80,6 +80,17 @@ impl Writer {
     /// Starts to create vms through a node. The prefix keeps the names of several writers apart.
     pub(crate) fn start(cluster: &Cluster, id: usize, prefix: &str) -> Self {
         let (runtime, client) = cluster.client(id);
+        Self::with_client(runtime, client, prefix)
+    }
+
+    /// Starts a writer that uses the other nodes while this one is down.
+    pub(crate) fn with_all_nodes(cluster: &Cluster, id: usize, prefix: &str) -> Self {
+        let (runtime, client) = cluster.client(id);
+        let client = runtime.block_on(client.with_members()).unwrap();
+        Self::with_client(runtime, client, prefix)
+    }
+
+    fn with_client(runtime: tokio::runtime::Runtime, client: Client, prefix: &str) -> Self {
         let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, counted, prefix) = (stop.clone(), count.clone(), prefix.to_owned());
         let thread = std::thread::spawn(move || {
@@ -129,6 +140,7 @@ async fn write(client: &Client, prefix: &str, stop: &AtomicBool, count: &AtomicU
         match client.create_vm(&request).await {
             Ok(view) => assert_eq!(view.name.to_string(), name),
             Err(error) if error.is_passing() => {
+                println!("create {name}: {error:?}");
                 acked.unknown.insert(name);
                 continue;
             }
@@ -147,7 +159,10 @@ async fn write(client: &Client, prefix: &str, stop: &AtomicBool, count: &AtomicU
                 acked.answers.push((began, Instant::now()));
                 acked.deleted.insert(name);
             }
-            Err(error) if error.is_passing() => drop(acked.unknown.insert(name)),
+            Err(error) if error.is_passing() => {
+                println!("delete {name}: {error:?}");
+                acked.unknown.insert(name);
+            }
             Err(error) => panic!("delete {name}: {error}"),
         }
     }

@@ -13,9 +13,16 @@ use tempfile::TempDir;
 /// Default time limit for a condition. Far longer than needed, because test machines are busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Path of the program under test.
+pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_blixard");
+
 /// Creates a command of the program, without the `BLIXARD_` variables of the test's environment.
 pub(crate) fn command(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
+    command_of(PROGRAM, arguments)
+}
+
+fn command_of(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("BLIXARD_") || name == "NO_COLOR" {
@@ -89,7 +96,12 @@ impl TestEnv {
     }
 
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = command(arguments);
+        self.command_of(PROGRAM, arguments)
+    }
+
+    /// Creates a command of another build of the program.
+    pub(crate) fn command_of(&self, program: &str, arguments: &[&str]) -> Command {
+        let mut command = command_of(program, arguments);
         command.env("BLIXARD_STATE_DIR", self.path("state")).env("BLIXARD_CONFIG_DIR", self.path("config"));
         command.current_dir(self.dir.path());
         command

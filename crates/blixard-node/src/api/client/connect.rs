@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Client, ClientError, unreachable};
 use crate::api::fault::FaultKind;
 use blixard_runtime::backoff;
-use blixard_transport::{Connection, PeerAddress, Protocol};
+use blixard_transport::{ConnectError, Connection, PeerAddress, Protocol};
 
 /// Time that a node has to respond before the client also tries the next one.
 const NEXT_NODE_AFTER: Duration = Duration::from_millis(250);
@@ -117,7 +117,7 @@ impl Client {
             waiting.swap(0, at);
         }
         let mut calls = FuturesUnordered::new();
-        let mut last = anyhow!("the client knows no node");
+        let mut last = unreachable(anyhow!("the client knows no node"));
         loop {
             if let Some(peer) = waiting.pop_front() {
                 calls.push(async move { (peer, self.transport.connect(peer, Protocol::Api).await) });
@@ -133,14 +133,19 @@ impl Client {
                     *self.preferred() = Some(peer);
                     return Ok(connection);
                 }
-                Some((_, Err(error))) => last = error.into(),
-                None => return Err(unreachable(last)),
+                Some((_, Err(ConnectError::Refused { reason, .. }))) => {
+                    last = ClientError::Refused(reason, self.transport.id());
+                }
+                // A refusal says more than a node that is down.
+                Some((_, Err(_))) if matches!(last, ClientError::Refused(..)) => {}
+                Some((_, Err(error))) => last = unreachable(error),
+                None => return Err(last),
             }
         }
     }
 
-    /// Sends the next request to the node after the current one, which is busy.
-    fn prefer_next(&self) {
+    /// Sends the next request to the node after the current one, which is busy or stops.
+    pub(super) fn prefer_next(&self) {
         let mut preferred = self.preferred();
         let at = preferred.and_then(|key| self.peers.iter().position(|peer| peer.endpoint == key));
         let next = at.and_then(|at| self.peers.get(at + 1)).or(self.peers.first());
@@ -336,6 +341,42 @@ mod tests {
         client.close().await;
         busy.close().await;
         free.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_request_of_an_unknown_key_is_reported_as_refused() {
+        let transport = open().await;
+        let node = node(&transport, mute()).await;
+        node.access().set_clients([]);
+        let client = client(transport, vec![node.address()]);
+        for _ in 0..3 {
+            let answer = client.cluster(true).await;
+            assert!(matches!(answer, Err(ClientError::Refused(..))), "{answer:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_request_to_a_stopping_node_goes_to_the_next_node() {
+        use blixard_consensus::ConsensusError::{NoLeader, Stopped, Unknown};
+        let unknown = || Fault::from(Unknown { reason: "this node's consensus has stopped".into() });
+        for (first, second, expected) in [
+            (Stopped { reason: "shutdown".into() }.into(), Ok(()), Ok(())),
+            (unknown(), Ok(()), Ok(())),
+            (unknown(), Err(NoLeader { reason: String::new() }.into()), Err(unknown().message)),
+        ] {
+            let transport = open().await;
+            let answering = |answer: Result<(), Fault>| {
+                let app = axum::Router::new().fallback(move || std::future::ready(answer.clone()));
+                node(&transport, handler(move |connection| serve(Requests::new(1), connection, app.clone())))
+            };
+            let nodes = [answering(Err(first)).await, answering(second).await];
+            for node in &nodes {
+                transport.connect(node.id(), Protocol::Api).await.unwrap();
+            }
+            let client = client(transport, nodes.iter().map(Transport::address).collect());
+            assert_eq!(client.remove_node(NodeId(3), false).await.map_err(|error| error.to_string()), expected);
+            client.close().await;
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -1,15 +1,13 @@
 //! Requests about documents.
 
-use anyhow::anyhow;
 use axum::body::Body;
 use blixard_core::limits::DOCUMENT_VALUE_BYTES_MAX;
 use blixard_core::{DocumentKey, DocumentName, ShareId};
 use bytes::Bytes;
 use futures::Stream;
 use http::{Method, Request};
-use http_body_util::{BodyExt, Limited};
 
-use super::{ANSWER_BYTES_MAX, ANSWER_TIMEOUT, Client, ClientError, bytes_of, lines_of, unreachable};
+use super::{ANSWER_BYTES_MAX, Client, ClientError, bytes_of, lines_of, unreachable};
 use crate::api::views::{
     CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, JoinDocument,
 };
@@ -27,14 +25,9 @@ fn value_path(document: &DocumentName, key: &DocumentKey) -> String {
     format!("/v1/documents/{document}/value?key={key}")
 }
 
-async fn read_body(body: hyper::body::Incoming, bytes_max: usize) -> Result<Bytes, ClientError> {
-    let body = Limited::new(body, bytes_max).collect().await;
-    Ok(body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes())
-}
-
-async fn in_time<T>(answer: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    let late = |_| Err(ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs())));
-    tokio::time::timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(late)
+fn value_request(method: Method, path: &str, value: Bytes) -> Result<Request<Body>, ClientError> {
+    let request = Request::builder().method(method).uri(path).header(http::header::HOST, "blixard");
+    request.body(Body::from(value)).map_err(unreachable)
 }
 
 impl Client {
@@ -118,11 +111,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn value(&self, document: &DocumentName, key: &DocumentKey) -> Result<Bytes, ClientError> {
-        in_time(async {
-            let answer = self.open_stream(&value_path(document, key)).await?;
-            read_body(answer.into_body(), usize::try_from(DOCUMENT_VALUE_BYTES_MAX).unwrap_or(usize::MAX)).await
-        })
-        .await
+        let read = || value_request(Method::GET, &value_path(document, key), Bytes::new());
+        self.exchange(&read, usize::try_from(DOCUMENT_VALUE_BYTES_MAX).unwrap_or(usize::MAX), &mut false).await
     }
 
     /// Writes the value of a key.
@@ -135,15 +125,9 @@ impl Client {
         key: &DocumentKey,
         value: Bytes,
     ) -> Result<EntryView, ClientError> {
-        let write = || async {
-            let request = Request::put(value_path(document, key)).header(http::header::HOST, "blixard");
-            self.once(request.body(Body::from(value.clone())).map_err(unreachable)?).await
-        };
-        in_time(async {
-            let body = read_body(self.retry_while_busy(write).await?.into_body(), ANSWER_BYTES_MAX).await?;
-            serde_json::from_slice(&body).map_err(|error| ClientError::Unreadable(error.into()))
-        })
-        .await
+        let write = || value_request(Method::PUT, &value_path(document, key), value.clone());
+        let body = self.exchange(&write, ANSWER_BYTES_MAX, &mut false).await?;
+        serde_json::from_slice(&body).map_err(|error| ClientError::Unreadable(error.into()))
     }
 
     /// Deletes a key.

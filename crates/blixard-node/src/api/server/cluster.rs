@@ -6,7 +6,7 @@ use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
 use super::view::GroupStatus;
 use super::{Body, Freshness, Json, Path, Query, Server};
 use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{ClusterView, NodeState, NodeView, RemoveNode, ZoneView};
+use crate::api::views::{ClusterView, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
 
 pub(super) async fn show(
     State(server): State<Server>,
@@ -15,6 +15,15 @@ pub(super) async fn show(
     // The status matters most when there is no quorum. So it shows what this node knows instead of failing.
     let _ = tokio::time::timeout(super::view::STATUS_TIMEOUT, server.read_barrier(freshness)).await;
     view(&server).await.map(Json)
+}
+
+pub(super) async fn level(
+    State(server): State<Server>,
+    Query(freshness): Query<Freshness>,
+) -> Result<Json<LevelView>, Fault> {
+    // As for the status, a node without a leader answers with what it knows.
+    let _ = tokio::time::timeout(super::view::STATUS_TIMEOUT, server.read_barrier(freshness)).await;
+    Ok(Json(LevelView { level: server.inner.raft.read(|state| state.level.number()) }))
 }
 
 pub(super) async fn change_settings(

@@ -33,7 +33,7 @@ use crate::api::fault::{Fault, FaultKind};
 use crate::api::views::{
     AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare,
     CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, ImageView,
-    LimitsView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView,
+    LevelView, LimitsView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView,
     RecoveryView, RelayedView, TokenView, VerificationView, VmView,
 };
 use crate::doctor::Checkup;
@@ -90,6 +90,7 @@ impl Route {
 fn table() -> Vec<Route> {
     vec![
         route(Viewer, Method::GET, "/v1/cluster", cluster::show, "Show the cluster.", json::<ClusterView>),
+        route(Viewer, Method::GET, "/v1/cluster/level", cluster::level, "Show the feature level.", json::<LevelView>),
         route(
             Admin,
             Method::PUT,

@@ -1,0 +1,83 @@
+//! Keeps commands out of the log that a member could not decode.
+//!
+//! Apply checks the feature level too, but too late for an old member: it stops at such an entry. So the leader checks
+//! before it writes. That is safe for most commands, because the level never falls. A rise also depends on the versions
+//! of the members, so it waits for all earlier entries, and new versions wait for the rise.
+
+use std::sync::Arc;
+
+use blixard_core::{Change, Rejection};
+use openraft::ReadPolicy;
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::RwLock;
+
+use super::environment::Environment;
+use super::machine::{Machine, OpenRaft};
+
+/// Check of the leader before each write. Clones share it.
+#[derive(Clone)]
+pub(super) struct LevelGate<E> {
+    machine: Machine<E>,
+    /// Shared by commands that set the version of a node, exclusive for a rise.
+    versions: Arc<RwLock<()>>,
+}
+
+impl<E: Environment> LevelGate<E> {
+    pub(super) fn new(machine: Machine<E>) -> Self {
+        Self { machine, versions: Arc::default() }
+    }
+
+    /// Runs `write` if all members can read the change. The caller has to limit the time.
+    pub(super) async fn pass<T>(
+        &self,
+        raft: &OpenRaft<E>,
+        change: &Change,
+        write: impl Future<Output = T>,
+    ) -> Result<T, Rejection> {
+        let (_shared, _exclusive);
+        match change {
+            Change::AdmitNode { .. } | Change::UpdateNode(_) => _shared = self.versions.read().await,
+            Change::RaiseLevel { .. } => {
+                _exclusive = self.versions.write().await;
+                if raft.get_read_log_id(ReadPolicy::ReadIndex).await.is_err() {
+                    return Err(Rejection::NotAllowed("only the leader raises the feature level".into()));
+                }
+                let last = raft.metrics().borrow_watched().last_log_index;
+                self.machine.reaches(last.unwrap_or(0)).await;
+            }
+            _ => {}
+        }
+        self.machine.read(|state| state.check_level(change))?;
+        Ok(write.await)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use blixard_core::FeatureLevel;
+
+    use super::*;
+    use crate::testing::{self, command, node};
+
+    #[tokio::test]
+    async fn a_rise_right_after_a_downgrade_stays_out_of_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let transport = testing::transport().await;
+        let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
+        let record = |version| node(testing::NODE, transport.id(), version);
+        testing::create_cluster(&raft, record("0.2.0")).await;
+        let applied = || raft.read_with_index(|state, index| (state.level.number(), index));
+        let (_, before) = applied();
+
+        let downgrade = command(Change::UpdateNode(record("0.1.0")));
+        let rise = command(Change::RaiseLevel { level: FeatureLevel::SECOND });
+        let (downgraded, risen) = tokio::join!(biased; raft.propose(&downgrade), raft.propose(&rise));
+        assert!(downgraded.unwrap().is_ok() && risen.unwrap().is_err());
+        assert_eq!(applied(), (1, before + 1));
+
+        raft.propose(&command(Change::UpdateNode(record("0.2.0")))).await.unwrap().unwrap();
+        raft.propose(&rise).await.unwrap().unwrap();
+        assert_eq!(applied(), (2, before + 3));
+    }
+}

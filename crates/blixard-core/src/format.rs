@@ -1,0 +1,177 @@
+//! Encodings of commands in the log, and of the state in snapshots. The first byte is the number of the format.
+//!
+//! ```text
+//!            format 1: feature level 1    format 2: all later levels
+//! command    postcard                     JSON
+//! state      postcard                     the same postcard, then sections: each a name, a length and JSON
+//! ```
+//!
+//! postcard has no names, so format 1 cannot gain fields. Format 2 can: writers leave out fields and sections that have
+//! their default value, and readers fill them in. Readers never skip what they do not know, because their replica would
+//! then differ from the others.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::{Command, FeatureLevel, State};
+
+const POSTCARD: u8 = 1;
+const EXTENSIBLE: u8 = 2;
+const ALWAYS_ENCODES: &str = "plain data always encodes into memory";
+
+/// A field of the state that was added after format 1.
+struct Section {
+    name: &'static str,
+    encode: fn(&State) -> Option<Vec<u8>>,
+    decode: fn(&mut State, &[u8]) -> Result<(), DecodeError>,
+}
+
+/// All sections, in the order of a snapshot. New ones go to the end.
+const SECTIONS: &[Section] = &[Section {
+    name: "level",
+    encode: |state| unless_default(&state.level),
+    decode: |state, json| from_json(json).map(|level| state.level = level),
+}];
+
+/// Error for an encoded command or state that cannot be decoded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// It was written by a version of Blixard with a format that this version does not know.
+    #[error("written in format {found}, and this version of Blixard reads up to format {known}: run the newer version")]
+    Format {
+        /// The format found.
+        found: u8,
+        /// The newest format that this version reads.
+        known: u8,
+    },
+    /// It is damaged.
+    #[error("damaged: {0}")]
+    Damaged(String),
+    /// It has a kind of command, a field, a section or a feature level that this version does not know.
+    #[error("written by a newer version of Blixard ({0}): run that version")]
+    Unknown(String),
+}
+
+impl Command {
+    /// The format of the commands of feature level 1.
+    pub const FORMAT: u8 = POSTCARD;
+
+    /// Encodes the command for the log. Its kind decides the format, not the level of the cluster.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![format_of(self.change.level())];
+        if bytes == [POSTCARD] {
+            return postcard::to_extend(self, bytes).expect(ALWAYS_ENCODES);
+        }
+        bytes.extend(to_json(self));
+        bytes
+    }
+
+    /// Decodes a command from the log.
+    ///
+    /// # Errors
+    /// When it was written by a newer version, or is damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (format, body) = split_format(bytes)?;
+        let command: Self = if format == POSTCARD { from_postcard(body)? } else { from_json(body)? };
+        check_format(format, command.change.level())?;
+        Ok(command)
+    }
+}
+
+impl State {
+    /// The format of the state at feature level 1.
+    pub const FORMAT: u8 = POSTCARD;
+
+    /// Encodes the state for a snapshot.
+    pub fn encode(&self) -> Vec<u8> {
+        self.with_sections(self.without_sections())
+    }
+
+    /// Decodes the state of a snapshot.
+    ///
+    /// # Errors
+    /// When it was written by a newer version, or is damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (format, body) = split_format(bytes)?;
+        if format == POSTCARD {
+            return from_postcard(body);
+        }
+        let (mut state, sections): (Self, Vec<(&str, &[u8])>) = from_postcard(body)?;
+        let mut known = SECTIONS.iter();
+        for (name, json) in sections {
+            let section = known.find(|section| section.name == name);
+            let section = section.ok_or_else(|| DecodeError::Unknown(format!("unexpected section {name:?}")))?;
+            (section.decode)(&mut state, json)?;
+        }
+        check_format(format, state.level)?;
+        Ok(state)
+    }
+
+    /// Computes the BLAKE3 hash of the encoded state without its history. Two replicas have the same digest exactly
+    /// when they agree on everything else. Restarts and elections are part of the history, so they do not change the
+    /// digest.
+    pub fn digest(&self) -> [u8; 32] {
+        let mut bytes = self.without_sections();
+        let history = postcard::to_stdvec(&self.history).expect(ALWAYS_ENCODES);
+        bytes.truncate(bytes.len() - history.len());
+        *blake3::hash(&self.with_sections(bytes)).as_bytes()
+    }
+
+    fn without_sections(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![format_of(self.level)]).expect(ALWAYS_ENCODES)
+    }
+
+    fn with_sections(&self, bytes: Vec<u8>) -> Vec<u8> {
+        let encode = |section: &Section| Some((section.name, (section.encode)(self)?));
+        let sections: Vec<_> = SECTIONS.iter().filter_map(encode).collect();
+        if format_of(self.level) == POSTCARD {
+            assert!(sections.is_empty(), "a command of feature level 1 has changed a section");
+            return bytes;
+        }
+        postcard::to_extend(&sections, bytes).expect(ALWAYS_ENCODES)
+    }
+}
+
+fn format_of(level: FeatureLevel) -> u8 {
+    if level == FeatureLevel::FIRST { POSTCARD } else { EXTENSIBLE }
+}
+
+/// Rejects content in another format than that of its level: some members of that level could not read it.
+fn check_format(format: u8, level: FeatureLevel) -> Result<(), DecodeError> {
+    if format == format_of(level) {
+        return Ok(());
+    }
+    Err(DecodeError::Damaged(format!("content of feature level {level} in format {format}")))
+}
+
+fn split_format(bytes: &[u8]) -> Result<(u8, &[u8]), DecodeError> {
+    match bytes {
+        [] => Err(DecodeError::Damaged("empty".into())),
+        [format @ (POSTCARD | EXTENSIBLE), body @ ..] => Ok((*format, body)),
+        [found, ..] => Err(DecodeError::Format { found: *found, known: EXTENSIBLE }),
+    }
+}
+
+/// Decodes a value, and rejects bytes that follow it.
+fn from_postcard<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| DecodeError::Damaged(error.to_string()))?;
+    if rest.is_empty() { Ok(value) } else { Err(DecodeError::Damaged(format!("{} bytes too many", rest.len()))) }
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect(ALWAYS_ENCODES)
+}
+
+fn unless_default<T: Serialize + Default + PartialEq>(value: &T) -> Option<Vec<u8>> {
+    (*value != T::default()).then(|| to_json(value))
+}
+
+/// Decodes a value that must encode to the same bytes again. That finds unknown fields at any depth.
+fn from_json<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, DecodeError> {
+    match serde_json::from_slice(json) {
+        Ok(value) if to_json(&value) == json => Ok(value),
+        Ok(_) => Err(DecodeError::Unknown("unknown fields".into())),
+        Err(error) if error.is_data() => Err(DecodeError::Unknown(error.to_string())),
+        Err(error) => Err(DecodeError::Damaged(error.to_string())),
+    }
+}

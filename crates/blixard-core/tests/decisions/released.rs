@@ -1,0 +1,80 @@
+//! Replays logs that earlier releases have applied. Every command must have the same outcome and give the same state,
+//! or nodes of two releases would disagree.
+//!
+//! A file in `tests/released/` has several logs, separated by empty lines. Each line has a command in hexadecimal, and
+//! the beginning of a hash of its outcome, the snapshot and the digest after it. `BLIXARD_BLESS=1` records the file of
+//! this release if there is none.
+
+use std::collections::BTreeSet;
+use std::mem::discriminant;
+use std::path::Path;
+
+use blixard_core::{Command, Outcome, State};
+use data_encoding::HEXLOWER;
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
+
+use crate::generator::{prelude, steps};
+
+/// Number of generated logs in which a recording looks for new outcomes.
+const LOGS_SEARCHED: usize = 400;
+
+fn line(command: &Command, outcome: &Outcome, state: &State) -> String {
+    let result = postcard::to_stdvec(&(outcome, state.encode(), state.digest())).unwrap();
+    format!("{} {}", HEXLOWER.encode(&command.encode()), &blake3::hash(&result).to_hex()[..8])
+}
+
+/// Generates logs, and keeps each up to its last outcome that is of a new kind.
+fn record() -> String {
+    let (mut runner, mut seen, mut logs) = (TestRunner::deterministic(), BTreeSet::new(), Vec::new());
+    for _ in 0..LOGS_SEARCHED {
+        let (mut state, mut at, mut lines, mut kept) = (State::default(), 10_000, Vec::new(), 0);
+        for command in prelude(3) {
+            lines.push(line(&command, &state.apply(&command), &state));
+        }
+        for step in steps(150).new_tree(&mut runner).unwrap().current() {
+            let (command, mut next) = (step.command(&state, &mut at), state.clone());
+            let outcome = next.apply(&command);
+            let kind = match &outcome {
+                Ok(_) => format!("{:?}", discriminant(&command.change)),
+                Err(rejection) => {
+                    rejection.to_string().split(' ').filter(|word| word.chars().all(char::is_alphabetic)).collect()
+                }
+            };
+            let is_new = seen.insert(kind);
+            if is_new || outcome.is_ok() {
+                state = next;
+                lines.push(line(&command, &outcome, &state));
+            }
+            if is_new {
+                kept = lines.len();
+            }
+        }
+        if kept > 0 {
+            logs.push(lines[..kept].join("\n") + "\n");
+        }
+    }
+    logs.join("\n")
+}
+
+#[test]
+fn logs_of_earlier_releases_give_the_same_outcomes_and_states() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    let own = folder.join(concat!(env!("CARGO_PKG_VERSION"), ".log"));
+    if std::env::var_os("BLIXARD_BLESS").is_some() && !own.exists() {
+        std::fs::write(own, record()).unwrap();
+    }
+    assert!(folder.join("0.1.0.log").exists());
+    for path in std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()) {
+        for log in std::fs::read_to_string(&path).unwrap().split("\n\n") {
+            let mut state = State::default();
+            for recorded in log.lines() {
+                let bytes = HEXLOWER.decode(recorded.split_once(' ').unwrap().0.as_bytes()).unwrap();
+                let command = Command::decode(&bytes).unwrap();
+                let outcome = state.apply(&command);
+                assert_eq!(line(&command, &outcome, &state), recorded, "{path:?}: {command:?} gives {outcome:?}");
+            }
+            assert_eq!(State::decode(&state.encode()), Ok(state));
+        }
+    }
+}

@@ -1,0 +1,49 @@
+#!/bin/sh
+# Records a data directory of a release for `data.rs`: record.sh /absolute/path/to/blixard
+# The archive also has the release's own listings of the content. Its keys belong to no other cluster.
+set -eu
+program=$1
+archive=$(cd "$(dirname "$0")" && pwd)/$("$program" --version | cut -d' ' -f2).tar.gz
+work=$(mktemp -d)
+cd "$work"
+export BLIXARD_STATE_DIR="$work/user" BLIXARD_CONFIG_DIR="$work/config"
+
+BLIXARD_RAFT_SNAPSHOT_ENTRIES=20 BLIXARD_RAFT_KEEP_ENTRIES=2 BLIXARD_ENABLE_PORT_MAPPING=false \
+    "$program" node --id 1 --bind 127.0.0.1:17001 --data-dir node --hypervisor fake &
+node=$!
+trap 'kill -9 $node 2>/dev/null || true; rm -rf "$work"' EXIT
+until "$program" vm list; do
+    kill -0 $node
+    sleep 0.2
+done
+
+{ yes disk | head -c 510; printf '\125\252'; yes content | head -c 65024; } >disk.raw
+echo 'level = 3' >value
+"$program" image import --name disk disk.raw
+"$program" image pin disk
+"$program" catalog publish disk
+"$program" doc set config app.conf value
+"$program" doc set config deleted value
+"$program" doc delete config deleted
+"$program" doc share config --read
+"$program" share value
+"$program" transfer limit --up 5MiB/s
+"$program" cluster token create --ttl unlimited --uses 5
+"$program" cluster grant "$(BLIXARD_STATE_DIR=other "$program" client id)" --role viewer --name monitor
+for name in running stopped deleted; do
+    "$program" vm create $name --image disk --memory 64M --config-file /etc/app.conf=doc:config/app.conf
+done
+"$program" vm stop stopped
+"$program" vm delete deleted
+# The state also keeps rejections.
+"$program" image delete disk && exit 1
+
+mkdir listed
+for listing in 'vm list' 'image list' 'cluster token list' 'cluster clients' 'cluster log' 'doc ls config' \
+    'doc share config --list' 'catalog list' 'share --list' 'transfer limit' 'cluster status'; do
+    # shellcheck disable=SC2086
+    "$program" $listing -o json >"listed/$listing"
+done
+kill -9 $node
+wait $node || true
+tar --create --gzip --sparse --owner=0 --group=0 --numeric-owner --file "$archive" node user/client.key listed disk.raw

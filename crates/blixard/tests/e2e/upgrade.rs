@@ -1,0 +1,174 @@
+//! A rolling upgrade of three nodes, with a running guest and clients that write.
+//!
+//! `cargo xtask upgrade` sets `BLIXARD_E2E_RELEASE` to the program of release 0.1.0. Without it, the old nodes run
+//! today's program with a label that holds them at that release's feature level.
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Plan};
+use crate::guests::{GuestPermits, is_alive, run_in_guest};
+use crate::program::{CommandResult, PROGRAM, eventually};
+use crate::writer::{AckedWrites, Writer};
+
+/// Short logs, so that a node that was down needs a snapshot of the leader.
+const SHORT_LOGS: &[(&str, &str)] = &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "25"), ("BLIXARD_RAFT_KEEP_ENTRIES", "5")];
+/// Number of writes after which such a log no longer has the earlier entries.
+const WRITES_FOR_A_SNAPSHOT: usize = 40;
+
+/// A program, and the arguments for its nodes.
+#[derive(Clone, Copy)]
+struct Version<'a> {
+    program: &'a str,
+    arguments: &'a [&'a str],
+}
+
+const NEW: Version<'_> = Version { program: PROGRAM, arguments: &[] };
+
+impl Version<'_> {
+    fn spawn(self, cluster: &mut Cluster, id: usize) {
+        cluster.spawn_program(self.program, id, self.arguments, SHORT_LOGS);
+    }
+
+    /// Runs a command of this version through a node.
+    fn run(self, cluster: &Cluster, id: usize, line: &str) -> CommandResult {
+        let mut command = cluster.env.command_of(self.program, &line.split(' ').collect::<Vec<_>>());
+        CommandResult::of(command.args(["--addr", &cluster.registry(id)]).output().unwrap())
+    }
+}
+
+fn stop(cluster: &mut Cluster, id: usize) {
+    cluster.signal(id, Signal::SIGTERM);
+    assert_eq!(cluster.ends(id), Some(0));
+}
+
+/// Replaces the process of a node while a client writes through it. No request may fail.
+fn replace(cluster: &mut Cluster, id: usize, version: Version<'_>, step: &str) -> AckedWrites {
+    let writer = Writer::with_all_nodes(cluster, id, step);
+    writer.wait_for_writes(5);
+    stop(cluster, id);
+    writer.wait_for_writes(WRITES_FOR_A_SNAPSHOT);
+    version.spawn(cluster, id);
+    cluster.wait_ready(id);
+    writer.wait_for_writes(5);
+    let writes = writer.stop();
+    assert!(writes.unknown.is_empty(), "{step}: the requests for {:?} failed", writes.unknown);
+    let slowest = writes.answers.iter().map(|(sent, answered)| *answered - *sent).max();
+    println!("{step}: the slowest of {} writes took {:.2?}", writes.answers.len(), slowest.unwrap());
+    cluster.agreed_digest();
+    writes
+}
+
+#[track_caller]
+fn wait_for_level(cluster: &Cluster, level: u64, held_back_by: &[u64]) {
+    eventually(&format!("level {level}, held back by {held_back_by:?}"), || {
+        let status = &cluster.status(1)?["feature_level"];
+        let nodes: Vec<_> = status["held_back_by"].as_array()?.iter().map(|hold| hold["node"].clone()).collect();
+        assert!(status["level"].as_u64()? <= level, "the level rose too early");
+        (status["level"] == level && nodes == held_back_by).then_some(())
+    });
+}
+
+/// Sends an image, a document and the order for a vm from one node to another, with the commands of one version.
+fn exchange(cluster: &Cluster, client: Version<'_>, from: usize, to: usize) {
+    let run = |id, line: String| client.run(cluster, id, &line).ends_with(0);
+    let name = format!("from-{from}");
+    let mut disk = vec![from as u8; 1 << 20];
+    // A boot sector that halts.
+    disk[..2].copy_from_slice(&[0xfa, 0xf4]);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    cluster.env.write("sent.raw", &disk);
+    run(from, format!("image import --name {name} sent.raw"));
+    run(from, format!("vm create {name} --image {name} --memory 64M --node {to}"));
+    run(to, format!("image export {name} -o {name}.raw"));
+    assert!(std::fs::read(cluster.env.path(&format!("{name}.raw"))).unwrap() == disk);
+    run(from, format!("vm logs {name}"));
+
+    cluster.env.write("value", &name);
+    run(from, format!("doc set config {name} value"));
+    let read = || client.run(cluster, to, &format!("doc get config {name}")).stdout;
+    eventually("the value on the other node", || (read() == name).then_some(()));
+}
+
+/// Returns the processes, start times and restarts of the vms that run.
+fn guests(cluster: &Cluster) -> [Value; 3] {
+    ["web", "from-1", "from-2"].map(|name| {
+        let is_running = |vm: &Value| vm["phase"] == "running" && vm["live"]["pid"].is_u64();
+        let vm = cluster.wait_for_vm(1, name, "running", is_running);
+        json!([vm["live"]["pid"], vm["since"], vm["restarts"]])
+    })
+}
+
+#[test]
+fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
+    let release = std::env::var("BLIXARD_E2E_RELEASE").ok();
+    let old = match &release {
+        Some(program) => Version { program, arguments: &[] },
+        None => Version { program: PROGRAM, arguments: &["--label", "feature-level=1"] },
+    };
+    let _permits = GuestPermits::acquire(1);
+    let mut cluster = Cluster::planned(Plan::qemu(3));
+    for id in 1..=3 {
+        old.spawn(&mut cluster, id);
+        cluster.wait_ready(id);
+    }
+    cluster.wait_complete();
+    old.run(&cluster, 1, "cluster set --copies 1").ends_with(0);
+    cluster.import_disk();
+    cluster.import_tiny(2);
+    old.run(&cluster, 1, "vm create web --image tiny --memory 128M --node 2").ends_with(0);
+    cluster.wait_for_boots(1, "web", 1);
+    run_in_guest(&mut cluster.console(1, "web"), "before", "echo remembered > /tmp/note");
+    wait_for_level(&cluster, 1, &[1, 2, 3]);
+    let plan = NEW.run(&cluster, 1, "cluster upgrade").ends_with(0).stdout;
+    println!("{plan}");
+    assert!(plan.contains("level 2 waits for node 1, 2, 3"), "{plan}");
+    assert_eq!(plan.contains("3 to upgrade"), release.is_some(), "{plan}");
+
+    let mut writes = replace(&mut cluster, 2, NEW, "first");
+    wait_for_level(&cluster, 1, &[1, 3]);
+    exchange(&cluster, NEW, 1, 2);
+    exchange(&cluster, old, 2, 1);
+    let before = guests(&cluster);
+    writes.add(replace(&mut cluster, 3, NEW, "second"));
+    // The old version gets a snapshot from a new leader, and a vm under a new guard.
+    eventually("node 3 to lead", || cluster.ask(1, &["cluster", "transfer-leader", "3"]));
+    writes.add(replace(&mut cluster, 2, old, "back"));
+    wait_for_level(&cluster, 1, &[1, 2]);
+    assert_eq!(guests(&cluster), before);
+    writes.add(replace(&mut cluster, 2, NEW, "again"));
+    eventually("node 1 to lead", || cluster.ask(1, &["cluster", "transfer-leader", "1"]));
+    writes.add(replace(&mut cluster, 1, NEW, "leader"));
+    wait_for_level(&cluster, 2, &[]);
+    writes.add(replace(&mut cluster, 3, NEW, "risen"));
+
+    writes.assert_kept_by(&cluster, 2);
+    assert_eq!(guests(&cluster), before);
+    assert_eq!(run_in_guest(&mut cluster.console(3, "web"), "after", "cat /tmp/note"), "remembered");
+    assert_eq!(NEW.run(&cluster, 1, "cluster upgrade -o name").ends_with(0).stdout, "");
+    assert_eq!(old.run(&cluster, 3, "doc get config from-2").stdout, "from-2");
+    let processes = cluster.processes(2, &cluster.vm(1, "web").unwrap());
+    for line in ["cluster status", "events -n 1000", "cluster log", "vm stop web"] {
+        old.run(&cluster, 1, line).ends_with(0);
+    }
+    assert!(!is_alive(processes.hypervisor), "the old guard ignores the order of a new node");
+    if release.is_some() {
+        release_is_refused(&mut cluster, old);
+    }
+}
+
+/// Checks that the old release can neither return nor join after the rise, says why, and damages nothing.
+fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
+    stop(cluster, 3);
+    old.spawn(cluster, 3);
+    assert_eq!(cluster.ends(3), Some(1));
+    assert!(cluster.log(3).contains("run the newer version"));
+    NEW.spawn(cluster, 3);
+    cluster.wait_complete();
+    cluster.agreed_digest();
+
+    let joining = cluster.add_node();
+    old.spawn(cluster, joining);
+    assert_eq!(cluster.ends(joining), Some(10));
+    assert!(cluster.log(joining).contains("install Blixard 0.2.0 or newer"));
+}
