@@ -1,12 +1,13 @@
 //! `cargo xtask ci`: the checks that every change must pass, on a new machine as well as on a developer's.
 //!
-//! Steps run one after the other, and the first failure ends the run. No step is skipped: missing tools are installed
-//! first, or the step fails.
+//! Stages run one after the other, the steps of a stage at the same time, and a failure ends the run after its stage. No
+//! step is skipped: missing tools are installed first, or the step fails.
 
 use crate::suite::{self, Timed};
-use crate::{demo, dist, fuzz, guest, lint, process, schema, setup, sim, tidy, workspace_root};
+use crate::{demo, dist, fuzz, guest, lint, process, schema, setup, sim, tidy, upgrade, workspace_root};
 use anyhow::{Context, Result, bail};
 use std::process::Command;
+use std::thread;
 use std::time::Instant;
 
 /// Number of slow tests that are listed at the end.
@@ -34,104 +35,140 @@ struct Step {
 }
 
 /// Quick steps come first, so that small mistakes show within seconds. The tests come after the guest, because they
-/// boot it. The demo at the end shows that all parts work together as documented.
-const STEPS: &[Step] = &[
-    Step {
-        name: "tools",
-        run: |depth, _| tools(depth),
-        advice: "install the tools named above and run this again",
+/// boot it. They wait for a quarter of their time, which the simulator uses. The demo at the end shows that all parts
+/// work together as documented.
+const STAGES: &[&[Step]] = &[
+    &[Step {
+        name: "toolchain",
+        run: |_, _| toolchain(),
+        advice: "install the components named above and run this again",
         depth: Depth::Usual,
-    },
-    Step {
-        name: "format",
-        run: |_, _| cargo(&["fmt", "--all", "--check"]),
-        advice: "run `cargo fmt --all`",
-        depth: Depth::Usual,
-    },
-    Step {
-        name: "tidy",
-        run: |_, _| tidy::run(&workspace_root()),
-        advice: "each finding has advice; the rules are in xtask/src/tidy",
-        depth: Depth::Usual,
-    },
-    Step {
-        name: "build and clippy",
-        run: |_, _| {
-            lint::enable()?;
-            suite::build().map(drop)
+    }],
+    &[
+        Step {
+            name: "format",
+            run: |_, _| cargo(&["fmt", "--all", "--check"]),
+            advice: "run `cargo fmt --all`",
+            depth: Depth::Usual,
         },
-        advice: "run `cargo clippy --workspace --all-targets` and fix what it reports",
-        depth: Depth::Usual,
-    },
-    Step {
-        name: "guest",
-        run: |_, _| guest::run(false, true),
-        advice: "run `cargo xtask guest --refresh --check`; it shows the guest's console",
-        depth: Depth::Usual,
-    },
-    Step {
-        name: "tests",
-        run: |depth, times| {
-            times.extend(suite::run(if depth == Depth::Deep { &[("BLIXARD_E2E_ROUNDS", DEEP_KILLS)] } else { &[] })?);
-            Ok(())
+        Step {
+            name: "tidy",
+            run: |_, _| tidy::run(&workspace_root()),
+            advice: "each finding has advice; the rules are in xtask/src/tidy",
+            depth: Depth::Usual,
         },
-        advice: "run the failed test alone: `cargo test -p <crate> <name> -- --nocapture`",
-        depth: Depth::Usual,
-    },
-    Step {
-        name: "simulator",
-        run: |depth, _| {
-            sim::run(&if depth == Depth::Deep { sim::Arguments::check() } else { sim::Arguments::sample()? })
+    ],
+    &[
+        Step {
+            name: "build and clippy",
+            run: |_, _| {
+                lint::enable()?;
+                suite::build().map(drop)
+            },
+            advice: "run `cargo clippy --workspace --all-targets` and fix what it reports",
+            depth: Depth::Usual,
         },
-        advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
-        depth: Depth::Usual,
-    },
-    Step {
+        Step {
+            name: "tools and guest",
+            run: |depth, _| {
+                setup::install_missing(&if depth == Depth::Deep {
+                    setup::ALL_TOOLS.concat()
+                } else {
+                    setup::TESTS.to_vec()
+                })?;
+                guest::run(false, true)
+            },
+            advice: "run `cargo xtask setup`, then `cargo xtask guest --refresh --check`, which shows the guest's console",
+            depth: Depth::Usual,
+        },
+    ],
+    &[
+        Step {
+            name: "tests",
+            run: |depth, times| {
+                times.extend(suite::run(if depth == Depth::Deep {
+                    &[("BLIXARD_E2E_ROUNDS", DEEP_KILLS)]
+                } else {
+                    &[]
+                })?);
+                Ok(())
+            },
+            advice: "run the failed test alone: `cargo test -p <crate> <name> -- --nocapture`",
+            depth: Depth::Usual,
+        },
+        Step {
+            name: "simulator",
+            run: |depth, _| {
+                sim::run(&if depth == Depth::Deep { sim::Arguments::check() } else { sim::Arguments::sample()? })
+            },
+            advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
+            depth: Depth::Usual,
+        },
+    ],
+    &[Step {
+        name: "upgrade",
+        run: |_, _| upgrade::run(),
+        advice: "run `cargo xtask upgrade`; it shows the last log lines of each node",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "fuzzing",
         run: |_, _| fuzz::run(&fuzz::Request { target: None, seconds: fuzz::GATE_SECONDS, input: None }),
         advice: "run `cargo xtask fuzz TARGET --input FILE` with an input that is named above",
         depth: Depth::Deep,
-    },
-    Step {
+    }],
+    &[Step {
         name: "schema",
         run: |_, _| schema::run(),
         advice: "run `cargo xtask schema`; it shows each request whose answer does not match docs/openapi.json",
         depth: Depth::Deep,
-    },
-    Step {
+    }],
+    &[Step {
         name: "package",
         // A release build takes minutes, and these checks would give the same result.
         run: |_, _| dist::run(true),
         advice: "run `cargo xtask dist --dev`; it prints the result of each check",
         depth: Depth::Deep,
-    },
-    Step {
+    }],
+    &[Step {
         name: "demo",
         run: |_, _| demo::run(false),
         advice: "run `cargo xtask demo`, and see the logs above",
         depth: Depth::Usual,
-    },
+    }],
 ];
 
 /// Runs all steps of a depth. The error names the failed step.
 pub fn run(depth: Depth) -> Result<()> {
     let started = Instant::now();
-    let steps: Vec<&Step> = STEPS.iter().filter(|step| depth == Depth::Deep || step.depth == Depth::Usual).collect();
-    let mut times = String::new();
-    let mut tests = Vec::new();
-    for (number, step) in (1..).zip(&steps) {
-        println!("ci: [{number}/{}] {}", steps.len(), step.name);
-        let step_started = Instant::now();
-        if let Err(error) = (step.run)(depth, &mut tests) {
-            bail!("step {} failed after {}: {error:#}\nci: {}", step.name, shown_time(step_started), step.advice);
+    let (mut times, mut tests) = (Vec::new(), Vec::new());
+    for stage in STAGES {
+        let steps = stage.iter().filter(|step| depth == Depth::Deep || step.depth == Depth::Usual);
+        let results: Vec<_> = thread::scope(|scope| {
+            let running: Vec<_> = steps.map(|step| scope.spawn(|| run_step(step, depth))).collect();
+            running.into_iter().map(|step| step.join().expect("a step does not panic")).collect()
+        });
+        for (number, result) in results.into_iter().enumerate() {
+            let (time, timed_tests) = result?;
+            times.push(if number == 0 { format!("    {time}\n") } else { format!("    {time} (meanwhile)\n") });
+            tests.extend(timed_tests);
         }
-        times.push_str(&format!("    {}  {}\n", shown_time(step_started), step.name));
     }
     println!("ci: the slowest tests\n{}", suite::slowest(tests, SLOWEST));
-    println!("ci: all steps passed in {}\n{times}", shown_time(started));
+    println!("ci: all steps passed in {}\n{}", shown_time(started), times.concat());
     // This summary line has the format of test runners, but counts steps.
-    println!("ci: {} passed, 0 failed", steps.len());
+    println!("ci: {} passed, 0 failed", times.len());
     Ok(())
+}
+
+/// Runs a step. Returns a line with its time and name, and the times of its tests.
+fn run_step(step: &Step, depth: Depth) -> Result<(String, Vec<Timed>)> {
+    println!("ci: {}", step.name);
+    let (started, mut tests) = (Instant::now(), Vec::new());
+    if let Err(error) = (step.run)(depth, &mut tests) {
+        bail!("step {} failed after {}: {error:#}\nci: {}", step.name, shown_time(started), step.advice);
+    }
+    Ok((format!("{}  {}", shown_time(started), step.name), tests))
 }
 
 fn shown_time(since: Instant) -> String {
@@ -139,8 +176,7 @@ fn shown_time(since: Instant) -> String {
     format!("{:2} m {:02} s", seconds / 60, seconds % 60)
 }
 
-fn tools(depth: Depth) -> Result<()> {
-    setup::install_missing(&if depth == Depth::Deep { setup::ALL_TOOLS.concat() } else { setup::TESTS.to_vec() })?;
+fn toolchain() -> Result<()> {
     for (program, component) in [("fmt", "rustfmt"), ("clippy", "clippy")] {
         if process::output(Command::new("cargo").args([program, "--version"])).is_ok() {
             continue;

@@ -25,6 +25,7 @@ pub mod setup;
 pub mod sim;
 mod suite;
 pub mod tidy;
+pub mod upgrade;
 
 /// Returns the root of the workspace that this program was built from.
 pub fn workspace_root() -> PathBuf {

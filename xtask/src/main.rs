@@ -6,7 +6,7 @@
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use xtask::{bench, ci, demo, dist, fuzz, guest, lint, schema, setup, sim, tidy, workspace_root};
+use xtask::{bench, ci, demo, dist, fuzz, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Development tasks of Blixard.", disable_help_subcommand = true)]
@@ -74,13 +74,15 @@ enum Task {
     Sim(sim::Arguments),
     /// Test the control API against docs/openapi.json, with schemathesis and a cluster of real processes.
     Schema,
+    /// Build release 0.1.0 from the git history, and upgrade a cluster of it to this version under load.
+    Upgrade,
     /// Install the tools that the other tasks need (QEMU and a few more). Prints each command before it runs.
     Setup,
     /// Run all checks that a change must pass: format, tidy, clippy, the guest, all tests and the demo. Installs
     /// missing tools.
     Ci {
         /// Also search for rare failures: hundreds of simulated clusters, all planted bugs, libFuzzer, schemathesis,
-        /// the package, and long series of kills.
+        /// the package, an upgrade from release 0.1.0, and long series of kills.
         #[arg(long)]
         deep: bool,
     },
@@ -103,6 +105,7 @@ fn main() -> ExitCode {
             fuzz::run(&fuzz::Request { target: target.as_deref(), seconds, input: input.as_deref() })
         }
         Task::Schema => schema::run(),
+        Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat()),
         Task::Ci { deep } => ci::run(if deep { ci::Depth::Deep } else { ci::Depth::Usual }),

@@ -425,3 +425,23 @@ fn architecture_page_has_a_maximum_length() {
     assert_found("ARCHITECTURE.md", &"Words.\n".repeat(301), "documents", &[0]);
     assert_allowed("ARCHITECTURE.md", &"Words.\n".repeat(300));
 }
+
+#[test]
+fn changed_formats_are_found() {
+    let files = |definition: &str| -> Vec<String> {
+        let record = ("xtask/formats.toml", "types = ['enum Order{Stop{timeout_ms: u64}, Kill}']");
+        let code = format!("#[derive(Debug, serde::Deserialize)]\n{definition}\n#[derive(Debug)]\nstruct Other;\n");
+        let found = findings(&[record, ("crates/blixard-hypervisor/src/order.rs", &code)]);
+        found.into_iter().map(|finding| format!("{} {}", finding.rule, finding.file)).collect()
+    };
+    assert!(files("pub(crate) enum Order {\n/// Stops.\nStop { timeout_ms: u64, }, #[default] Kill, }").is_empty());
+    for changed in [
+        "enum Order { Kill, Stop { timeout_ms: u64 } }",
+        "enum Order { Stop { timeout_ms: u32 }, Kill }",
+        "enum Order { Stop { timeout_ms: u64, force: bool }, Kill }",
+        "enum Order { Stop { timeout_ms: u64 }, Kill, Pause }",
+        "#[serde(rename_all = \"snake_case\")] enum Order { Stop { timeout_ms: u64 }, Kill }",
+    ] {
+        assert_eq!(files(changed), ["formats crates/blixard-hypervisor/src/order.rs", "formats xtask/formats.toml"]);
+    }
+}

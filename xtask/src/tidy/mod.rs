@@ -9,6 +9,7 @@ mod crates;
 mod cycles;
 mod documents;
 mod effects;
+mod formats;
 mod lexer;
 mod licences;
 mod modules;
@@ -50,8 +51,16 @@ impl fmt::Display for Finding {
 pub fn check(root: &Path) -> Result<Vec<Finding>> {
     let tree = Tree::read(root)?;
     let mut findings = Vec::new();
-    let rules =
-        [crates::check, modules::check, cycles::check, effects::check, purity::check, shape::check, documents::check];
+    let rules = [
+        crates::check,
+        modules::check,
+        cycles::check,
+        effects::check,
+        purity::check,
+        shape::check,
+        documents::check,
+        formats::check,
+    ];
     for rule in rules {
         findings.extend(rule(&tree)?);
     }
