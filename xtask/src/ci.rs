@@ -14,6 +14,8 @@ use std::time::Instant;
 const SLOWEST: usize = 10;
 /// Number of random node kills in the crash test of a deep run.
 const DEEP_KILLS: &str = "100";
+/// Nice value of a step that must not delay the tests.
+const LOWEST_PRIORITY: i32 = 19;
 
 /// Extent of the checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +101,8 @@ const STAGES: &[&[Step]] = &[
         Step {
             name: "simulator",
             run: |depth, _| {
+                // On Linux this affects only the thread of this step, and the programs that it starts.
+                rustix::process::nice(LOWEST_PRIORITY).context("lower the priority of the simulator")?;
                 sim::run(&if depth == Depth::Deep { sim::Arguments::check() } else { sim::Arguments::sample()? })
             },
             advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
