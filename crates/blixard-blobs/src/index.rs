@@ -87,7 +87,7 @@ pub(super) fn cut_file(path: &Path, hash: BlobHash) -> io::Result<Option<ChunkIn
         chunker.get_or_insert_with(|| Chunker::new(rule)).push(bytes);
     }
     let index = chunker.unwrap_or_else(|| Chunker::new(Rule::Blocks)).finish(hash);
-    let zeros = index.chunks().filter(|(_, chunk)| chunk.fingerprint.is_none());
+    let zeros = index.chunks().filter(|(_, chunk)| chunk.print.is_none());
     free(path, zeros.map(|(start, chunk)| (start, chunk.bytes)))?;
     Ok(Some(index).filter(ChunkIndex::is_short_enough))
 }

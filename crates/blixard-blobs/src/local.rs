@@ -84,7 +84,7 @@ impl Lookup {
     /// Returns what was found, and the zeros.
     pub(super) fn found(self) -> Local {
         let Self { blob, index, locations, files } = self;
-        let origin = |chunk: &Chunk| match (chunk.fingerprint, locations.get(chunk)) {
+        let origin = |chunk: &Chunk| match (chunk.print, locations.get(chunk)) {
             (None, _) => Some(Origin::Zeros),
             (Some(fingerprint), Some(Some((file, offset)))) => {
                 Some(Origin::File { file: *file, offset: *offset, fingerprint })

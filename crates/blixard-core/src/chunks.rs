@@ -9,6 +9,9 @@ mod cut;
 
 use std::collections::BTreeSet;
 
+// Name of release 0.1.0.
+#[doc(hidden)]
+pub use cut::Chunker as Cutter;
 pub use cut::{BLOCK_BYTES, CHUNK_BYTES_AVERAGE, CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunker, Rule};
 
 use crate::BlobHash;
@@ -39,7 +42,7 @@ pub struct Chunk {
     /// Length, in bytes.
     pub bytes: u64,
     /// Fingerprint of the content; none when the chunk contains only zeros.
-    pub fingerprint: Option<Fingerprint>,
+    pub print: Option<Fingerprint>,
 }
 
 /// The chunks of a blob, in order and without gaps.
@@ -120,7 +123,7 @@ impl ChunkIndex {
         let mut seen = BTreeSet::new();
         let mut compared = Compared::default();
         for chunk in &self.chunks {
-            let bytes = match chunk.fingerprint {
+            let bytes = match chunk.print {
                 None => &mut compared.zero_bytes,
                 Some(_) if known.contains(chunk) => &mut compared.known_bytes,
                 Some(_) if seen.insert(*chunk) => &mut compared.fresh_bytes,
@@ -138,8 +141,8 @@ impl ChunkIndex {
         write_number(&mut encoded, self.blob_bytes);
         for chunk in &self.chunks {
             // The shift loses no bit, because no chunk has 2^63 bytes.
-            write_number(&mut encoded, chunk.bytes << 1 | u64::from(chunk.fingerprint.is_none()));
-            if let Some(fingerprint) = chunk.fingerprint {
+            write_number(&mut encoded, chunk.bytes << 1 | u64::from(chunk.print.is_none()));
+            if let Some(fingerprint) = chunk.print {
                 encoded.extend_from_slice(&fingerprint.0);
             }
         }
@@ -169,13 +172,13 @@ impl ChunkIndex {
             let number = read_number(&mut rest)?;
             let (bytes, is_zero) = (number >> 1, number & 1 == 1);
             let fingerprint = if is_zero { None } else { Some(Fingerprint(take(&mut rest)?)) };
-            let is_second_run = is_zero && chunks.last().is_some_and(|last| last.fingerprint.is_none());
+            let is_second_run = is_zero && chunks.last().is_some_and(|last| last.print.is_none());
             let is_too_long = !is_zero && bytes > CHUNK_BYTES_MAX as u64;
             if bytes == 0 || is_second_run || is_too_long {
                 return Err(IndexError::Chunk(end));
             }
             end = end.checked_add(bytes).ok_or(IndexError::Length(blob_bytes))?;
-            chunks.push(Chunk { bytes, fingerprint });
+            chunks.push(Chunk { bytes, print: fingerprint });
         }
         if end > blob_bytes || !rest.is_empty() {
             return Err(IndexError::Length(blob_bytes));

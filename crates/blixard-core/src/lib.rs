@@ -33,14 +33,13 @@ mod prefetch;
 mod reconcile;
 mod recovery;
 mod rejection;
+mod renamed;
 mod schedule;
 mod state;
 mod vm;
 mod zones;
 
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
-#[doc(hidden)]
-pub use audit::AuditOperation as Deed;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
@@ -76,3 +75,7 @@ pub use vm::{
     Vm, VmName, VmPhase, VmSpec,
 };
 pub use zones::Zone;
+
+// Names of release 0.1.0.
+#[doc(hidden)]
+pub use {audit::AuditOperation as Deed, history::EventKind as Happening, recovery::LogStatus as Standing};

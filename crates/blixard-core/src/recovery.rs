@@ -74,7 +74,7 @@ pub enum RecoveryRefusal {
         "nothing needs to be recovered: node {by} still hears from the leader, node {leader}. See `blixard cluster status`; \
          right after the loss of a leader, retry in a few seconds"
     )]
-    HasLeader {
+    Led {
         /// The leader.
         leader: NodeId,
         /// The node that hears from the leader.
@@ -96,7 +96,7 @@ pub enum RecoveryRefusal {
         "start node {0} again: it does not answer and was not named as lost, and with it the cluster has a majority and loses \
          nothing. If it is destroyed, also name it as lost"
     )]
-    MajorityPossible(String),
+    Enough(String),
     /// A node that was named as lost answers.
     #[error("node {0} answers, so it is not lost: leave it out, or switch it off for good first")]
     Answers(NodeId),
@@ -132,7 +132,7 @@ impl State {
         let leads = |leader: &NodeId| statuses.get(leader).is_none_or(|own| own.leader == Some(*leader));
         let mut led = statuses.iter().filter_map(|(by, status)| Some((*by, status.leader.filter(leads)?)));
         if let Some((by, leader)) = led.next() {
-            return Err(RecoveryRefusal::HasLeader { leader, by });
+            return Err(RecoveryRefusal::Led { leader, by });
         }
         let survivors: BTreeSet<NodeId> = statuses.keys().copied().collect();
         // Nodes that are no longer members may still be voters in Raft.
@@ -166,7 +166,7 @@ impl State {
             return Err(RecoveryRefusal::Majority { voters: listed(voters.iter()), answering });
         }
         if is_majority(&best.voters, &survivors.union(&away).copied().collect()) {
-            return Err(RecoveryRefusal::MajorityPossible(listed(away.iter())));
+            return Err(RecoveryRefusal::Enough(listed(away.iter())));
         }
         let could_commit = |set: &BTreeSet<NodeId>| set.difference(&survivors).count() * 2 > set.len();
         let known = statuses.values().map(|status| Generation::of(status.term.max(status.last().term))).max();

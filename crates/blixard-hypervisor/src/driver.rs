@@ -23,8 +23,10 @@ pub trait Driver: Send + Sync {
     /// Ends the vm at once and returns when it has ended. Succeeds for a vm that does not run.
     fn kill(&self, vm: &str) -> Result<(), StopError>;
 
-    /// Returns the optional features that work on this host.
-    fn capabilities(&self) -> Capabilities;
+    /// Returns the optional features that work on this host. The default is the contract of release 0.1.0.
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { lazy_boot: Ok(()) }
+    }
 
     /// Switches a vm that was launched over a [`LazyBase`](crate::LazyBase) to the file of its base, which must be
     /// complete. The guest keeps running and does not notice the switch. Succeeds for a vm that already reads the file

@@ -103,3 +103,7 @@ pub use spec::{
     PORTS_MAX, PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile, SpecError,
     USER_DATA_BYTES_MAX, VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
 };
+
+// Name of release 0.1.0.
+#[doc(hidden)]
+pub use process::reexec as start_again;

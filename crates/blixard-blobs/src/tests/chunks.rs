@@ -16,12 +16,9 @@ async fn an_import_creates_an_index_and_frees_zeros() {
     let DiskPart { part, chunks, .. } = manifest.disk().unwrap();
     let index = node.images.index_of(chunks.unwrap(), part).await.unwrap().unwrap();
     let expected = content.chunks(BLOCK).filter(|block| block.iter().any(|byte| *byte != 0)).map(Fingerprint::of);
-    assert_eq!(
-        index.chunks().filter_map(|(_, chunk)| chunk.fingerprint).collect::<Vec<_>>(),
-        expected.collect::<Vec<_>>()
-    );
-    let zeros: Vec<(u64, Chunk)> = index.chunks().filter(|(_, chunk)| chunk.fingerprint.is_none()).collect();
-    assert_eq!(zeros, [(4 << 20, Chunk { bytes: 16 << 20, fingerprint: None })]);
+    assert_eq!(index.chunks().filter_map(|(_, chunk)| chunk.print).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    let zeros: Vec<(u64, Chunk)> = index.chunks().filter(|(_, chunk)| chunk.print.is_none()).collect();
+    assert_eq!(zeros, [(4 << 20, Chunk { bytes: 16 << 20, print: None })]);
 
     assert!(node.content(&manifest).await.ends_with(&content), "the file differs from the imported content");
     let exported = node.images.export(part.hash).unwrap();

@@ -154,7 +154,7 @@ impl Chunker {
         if bytes > 0 {
             let fingerprint = Some(Fingerprint::of(&self.open[..bytes]));
             self.open.drain(..bytes);
-            self.chunks.push(Chunk { bytes: bytes as u64, fingerprint });
+            self.chunks.push(Chunk { bytes: bytes as u64, print: fingerprint });
         }
         (self.seen_bytes, self.rolling) = (0, 0);
     }
@@ -162,7 +162,7 @@ impl Chunker {
     fn end_zeros(&mut self) {
         let bytes = std::mem::take(&mut self.zero_bytes);
         if bytes > 0 {
-            self.chunks.push(Chunk { bytes, fingerprint: None });
+            self.chunks.push(Chunk { bytes, print: None });
         }
     }
 }

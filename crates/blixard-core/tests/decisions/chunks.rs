@@ -29,7 +29,7 @@ fn cut(rule: Rule, content: &[u8], piece: usize) -> ChunkIndex {
 /// Checks that an index describes this content, independent of the rule by which it was cut.
 fn check(content: &[u8], index: &ChunkIndex) {
     let mut end = 0;
-    for (start, Chunk { bytes, fingerprint }) in index.chunks() {
+    for (start, Chunk { bytes, print: fingerprint }) in index.chunks() {
         assert_eq!(start, end, "there is a gap");
         let from = usize::try_from(start).unwrap();
         end = start + bytes;
@@ -63,7 +63,7 @@ fn moved_blocks_are_found() {
         (at(&[0, 1, 2, 3, 4, 5]), [at(&[5, 7, 0]), vec![0; 3 * BLOCK_BYTES], at(&[3, 7]), vec![1; 7]].concat());
     let index = cut(Rule::Blocks, &new, 1000);
     check(&new, &index);
-    assert!(index.chunks().all(|(_, chunk)| chunk.fingerprint.is_none() || chunk.bytes <= BLOCK_BYTES as u64));
+    assert!(index.chunks().all(|(_, chunk)| chunk.print.is_none() || chunk.bytes <= BLOCK_BYTES as u64));
     let block = BLOCK_BYTES as u64;
     let compared = index.compare(&[cut(Rule::Blocks, &old, 1000)]);
     let (zero_bytes, known_bytes, fresh_bytes) = (3 * block, 3 * block, block + 7);
@@ -106,7 +106,7 @@ fn zeros_and_repetitions_are_counted_separately() {
     let zero_bytes = 2 * zeros.len() as u64;
     assert_eq!(compared, Compared { zero_bytes, known_bytes, fresh_bytes, repeated_bytes: fresh_bytes });
     let nothing = index(&vec![0; 9000], KIB);
-    assert_eq!(nothing.chunks().collect::<Vec<_>>(), [(0, Chunk { bytes: 9000, fingerprint: None })]);
+    assert_eq!(nothing.chunks().collect::<Vec<_>>(), [(0, Chunk { bytes: 9000, print: None })]);
     assert_eq!(nothing.encode().len(), 1 + 32 + 2 + 3, "a run of zeros takes only the bytes of its length");
 }
 

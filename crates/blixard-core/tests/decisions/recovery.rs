@@ -96,7 +96,7 @@ fn a_working_cluster_is_not_recovered() {
     let votes =
         |leader: Option<u64>| LogStatus { leader: leader.map(NodeId), ..log_status(&[1, 2, 3], at(4, 90), &[]) };
     let led = plan(3, &[(1, votes(Some(3)))]).unwrap_err();
-    assert_eq!(led, RecoveryRefusal::HasLeader { leader: NodeId(3), by: NodeId(1) });
+    assert_eq!(led, RecoveryRefusal::Led { leader: NodeId(3), by: NodeId(1) });
     // Node 4 is a learner and hears from node 1, which no other voter answers.
     assert!(plan(4, &[(1, votes(None)), (4, votes(Some(1)))]).is_ok());
     assert!(plan(4, &[(1, votes(Some(1))), (4, votes(Some(1)))]).is_err());
@@ -117,7 +117,7 @@ fn only_lost_nodes_are_given_up() {
     let voters = [1, 2, 3, 4, 5];
     assert_eq!(named(&answering(&voters, 2), &[2, 3]).unwrap_err(), RecoveryRefusal::Answers(NodeId(2)));
     assert_eq!(named(&answering(&voters, 2), &[9]).unwrap_err(), RecoveryRefusal::Unknown(NodeId(9)));
-    assert_eq!(named(&answering(&voters, 2), &[4, 5]).unwrap_err(), RecoveryRefusal::MajorityPossible("3, 6".into()));
+    assert_eq!(named(&answering(&voters, 2), &[4, 5]).unwrap_err(), RecoveryRefusal::Enough("3, 6".into()));
     let plan = named(&answering(&voters, 2), &[3, 4, 5]).unwrap();
     assert_eq!((plan.lost, plan.away), (nodes(&[3, 4, 5]), nodes(&[6])), "node 6 stays a member");
 }

@@ -77,6 +77,7 @@ mod api;
 mod client;
 mod data;
 mod node;
+mod renamed;
 mod shares;
 mod transport;
 mod values;
