@@ -10,12 +10,12 @@ use crate::cluster::{Cluster, Plan};
 use crate::guests::{GuestPermits, run_in_guest};
 use crate::nat::{ANY_ADDRESS, addresses, new_lab, start_cluster};
 use crate::program::eventually;
-use crate::swarm::{bytes_done, data_file};
+use crate::swarm::data_file;
 use crate::transfer::random_disk;
 use crate::writer::{AckedWrites, Writer};
 
-/// Size of the image. At [`LINK_MBIT`], its transfer is long enough for all events of the test.
-const DISK_BYTES: u64 = 96 << 20;
+/// Size of an image. At [`LINK_MBIT`], the second half of its transfer takes three seconds.
+const DISK_BYTES: u64 = 32 << 20;
 const LINK_MBIT: u32 = 40;
 
 /// Waits until the cluster reports a node as missing. Its connections have ended by then.
@@ -60,39 +60,35 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
     let mut cluster = start_cluster(Plan::fake(3), ANY_ADDRESS, lab, &hosts);
     cluster.import_disk();
     cluster.run(1, &["cluster", "set", "--copies", "1"]).ends_with(0);
-    let disk = random_disk(&cluster, DISK_BYTES);
-    cluster.run(3, &["image", "import", "--name", "big", &disk]).ends_with(0);
     let writer = Writer::start(&cluster, 1, "meanwhile");
-    let create = ["vm", "create", "web", "--image", "big", "--node", "2", "--no-lazy", "--no-wait"];
-    cluster.run(1, &create).ends_with(0);
-    let (mut done, received) = (0, cluster.received_bytes(2));
     let events: [(&str, usize, Event); 4] = [
         ("an address change of the receiver", 2, change_address),
         ("an address change of the source", 3, change_address),
         ("a disconnection of the receiver", 2, disconnect),
         ("sleep of the receiver", 2, suspend),
     ];
-    for (event, id, run_event) in events {
-        let is_progressing = || bytes_done(&cluster, 1, 2).filter(|now| *now > done);
-        done = eventually("progress of the transfer", is_progressing);
-        let begun = Instant::now();
+    // Each event has its own transfer, because a transfer may end before the cluster has reported the event.
+    for (number, (event, id, run_event)) in (0..).zip(events) {
+        // The size identifies the file of an image.
+        let (name, bytes) = (format!("big-{number}"), DISK_BYTES + number * 4096);
+        let disk = random_disk(&cluster, bytes);
+        cluster.run(3, &["image", "import", "--name", &name, &disk]).ends_with(0);
+        let before = cluster.received_bytes(2);
+        cluster
+            .run(1, &["vm", "create", &name, "--image", &name, "--node", "2", "--no-lazy", "--no-wait"])
+            .ends_with(0);
+        let received = |cluster: &Cluster| cluster.received_bytes(2) - before;
+        let at_event = eventually("half of the image", || Some(received(&cluster)).filter(|done| *done > bytes / 2));
+        assert!(at_event < bytes, "the transfer ended before {event}");
         run_event(&mut cluster, id, &mut || {});
-        let resumed =
-            eventually("further progress of the transfer", || bytes_done(&cluster, 1, 2).filter(|now| *now > done));
-        println!(
-            "{} of {} MiB were fetched; the transfer resumed {:?} after {event}",
-            done >> 20,
-            DISK_BYTES >> 20,
-            begun.elapsed()
-        );
-        done = resumed;
+        cluster.wait_for_vm(1, &name, "running", |vm| vm["phase"] == "running");
+        let total = received(&cluster);
+        println!("{} KiB were received before {event}, and {} KiB in total", at_event >> 10, total >> 10);
+        assert!(total < bytes + at_event, "the transfer started from the beginning after {event}");
+        let copy = data_file(&cluster, 2, bytes).unwrap();
+        assert!(std::fs::read(copy).unwrap() == std::fs::read(disk).unwrap(), "the image differs after {event}");
+        cluster.run(1, &["vm", "delete", &name]).ends_with(0);
     }
-    cluster.wait_for_vm(1, "web", "running", |vm| vm["phase"] == "running");
-    let received = cluster.received_bytes(2) - received;
-    println!("the receiver got {} MiB in total", received >> 20);
-    let copy = data_file(&cluster, 2, DISK_BYTES).unwrap();
-    assert!(std::fs::read(copy).unwrap() == std::fs::read(disk).unwrap(), "the fetched image differs");
-    assert!(received < DISK_BYTES * 5 / 4, "the transfer started again from the beginning");
     writer.wait_for_writes(3);
     let mut acked = AckedWrites::default();
     acked.add(writer.stop());

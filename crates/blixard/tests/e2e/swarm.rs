@@ -40,7 +40,7 @@ fn damage(path: &Path) {
 }
 
 /// Returns the bytes of the image that a node has received, or `None` if no transfer to it runs.
-pub(crate) fn bytes_done(cluster: &Cluster, through: usize, id: usize) -> Option<u64> {
+fn bytes_done(cluster: &Cluster, through: usize, id: usize) -> Option<u64> {
     let nodes = cluster.ask(through, &["transfer", "list"])?;
     let node = nodes.as_array()?.iter().find(|node| node["node"] == id)?;
     node["transfers"].as_array()?.first()?["bytes_done"].as_u64()
