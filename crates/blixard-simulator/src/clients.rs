@@ -52,11 +52,14 @@ async fn write(world: &Arc<World>, from: u64, through: u64, command: Command) ->
     }
 }
 
-/// Chooses a random node, which may be down or already removed.
+/// Returns the hosts that have a node, which may be down or already removed.
+fn nodes(world: &World) -> Vec<u64> {
+    let is_set_up = |number: &u64| world.with_host(*number, |host| host.running.is_some() || host.is_member);
+    world.numbers().into_iter().filter(is_set_up).collect()
+}
+
 fn any_node(world: &World) -> u64 {
-    let set_up = |number: &u64| world.with_host(*number, |host| host.running.is_some() || host.is_member);
-    let nodes: Vec<u64> = world.numbers().into_iter().filter(set_up).collect();
-    world.rng.pick(&nodes).copied().unwrap_or(1)
+    world.rng.pick(&nodes(world)).copied().unwrap_or(1)
 }
 
 fn request(world: &World) -> Option<RequestKey> {
@@ -296,11 +299,10 @@ async fn remove(world: &Arc<World>, from: u64, number: u64) {
         let mut node_removed = false;
         for _ in 0..200 {
             SimRuntime::sleep(Duration::from_millis(100)).await;
-            let others = world.numbers().into_iter().filter(|other| *other != number);
-            let running: Vec<Raft> = others.filter_map(|other| Some(world.raft_of(other)?.0)).collect();
+            let mut others = nodes(&world).into_iter().filter(|other| *other != number);
             let knows_removal =
                 |raft: &Raft| raft.read(|state| state.removed.contains(&key)) && !raft.members().contains(&key);
-            node_removed = running.len() + 1 == world.numbers().len() && running.iter().all(knows_removal);
+            node_removed = others.all(|other| world.raft_of(other).is_some_and(|(raft, _)| knows_removal(&raft)));
             if node_removed {
                 break;
             }

@@ -68,7 +68,7 @@ fn record(number: u64, key: EndpointId) -> Node {
         },
         labels: [(SITE_LABEL.to_owned(), if number.is_multiple_of(2) { "even" } else { "odd" }.to_owned())].into(),
         shares_images: true,
-        version: "0.1.0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         joined_at: UnixMs(0),
     }
 }
