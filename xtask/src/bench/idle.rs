@@ -18,8 +18,8 @@ const SETTLE: Duration = Duration::from_secs(10);
 const WATCH: Duration = Duration::from_secs(15);
 /// Highest allowed memory of a node, in MiB.
 const GOAL_MIB: f64 = 64.0;
-/// Highest allowed processor time of a node, as a percentage of one processor.
-const GOAL_PERCENT: f64 = 1.0;
+/// Highest allowed processor time of the leader and of another node, as percentages of one processor.
+const GOAL_PERCENTS: (f64, f64) = (1.0, 0.5);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let series = |system: &str| {
@@ -63,7 +63,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     }
     let goals = Goal::at_most("memory of an idle node, largest", ours[0].max(), GOAL_MIB)
         .into_iter()
-        .chain(Goal::at_most("processor time of an idle node, median", ours[1].median(), GOAL_PERCENT))
+        .chain(Goal::at_most("processor time of an idle node, largest", ours[1].max(), GOAL_PERCENTS.0))
+        .chain(Goal::at_most("processor time of an idle node, median", ours[1].median(), GOAL_PERCENTS.1))
         .collect();
     Ok(Results { all: ours.into_iter().chain([sent]).chain(theirs).collect(), goals })
 }

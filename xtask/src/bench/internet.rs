@@ -17,9 +17,13 @@ use std::time::{Duration, Instant};
 /// Round trip time between two hosts. Each of the four links on the way adds a quarter.
 const ROUND_TRIP: Duration = Duration::from_millis(50);
 const RATE_MBIT: u32 = 200;
-/// Lost frames per thousand on each of the two links in one direction.
-const PATHS: [(&str, u16); 2] = [("no loss", 0), ("1 % loss", 5)];
-const IMAGE_MIB: u32 = 64;
+/// Name of a path, lost frames per thousand on each of the two links in one direction, and the depth of each link's
+/// buffer in milliseconds.
+const PATHS: [(&str, u16, u64); 3] = [("no loss", 0, 50), ("1 % loss", 5, 50), ("shallow buffer", 0, 2)];
+/// Size of a small cloud image.
+const IMAGE_MIB: u32 = 256;
+/// Time after which TCP stops sending. With packet loss, CUBIC would need a quarter of an hour for the image.
+const TCP_TIME_MAX: Duration = Duration::from_secs(15);
 /// Lowest allowed speed, as a fraction of the speed of TCP with BBR.
 const GOAL_FRACTION: f64 = 0.9;
 /// Uplink of a home network, whose buffer holds half a second of traffic.
@@ -35,11 +39,12 @@ const TCP_PORT: u16 = 5001;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
-    for (path, loss_per_mille) in PATHS {
+    for (path, loss_per_mille, queue_ms) in PATHS {
         let of = |what: &str| Samples::of(&format!("{path}: {what}"), "MiB/s");
         let [mut ours, mut bbr, mut cubic] = ["image transfer", "TCP with BBR", "TCP with CUBIC"].map(of);
         for run in 1..=request.runs {
-            let link = Link { delay: ROUND_TRIP / 4, loss_per_mille, rate_mbit: Some(RATE_MBIT), ..Link::default() };
+            let queue = Some(Duration::from_millis(queue_ms));
+            let link = Link { delay: ROUND_TRIP / 4, loss_per_mille, rate_mbit: Some(RATE_MBIT), queue };
             let (lab, hosts, mut cluster) = far_apart(request, 2, link)?;
             for (name, samples) in [("bbr", &mut bbr), ("cubic", &mut cubic)] {
                 samples.add(measure_tcp(&lab, hosts[0], hosts[1], name)?);
@@ -126,11 +131,13 @@ fn measure_tcp(lab: &Lab, from: Host, to: Host, algorithm: &str) -> Result<f64> 
     setsockopt(&sending, TcpCongestion, &name)
         .with_context(|| format!("use {algorithm}, which the kernel must support"))?;
     let begun = Instant::now();
-    for _ in 0..IMAGE_MIB {
+    let mut sent_mib = 0;
+    while sent_mib < IMAGE_MIB && begun.elapsed() < TCP_TIME_MAX {
         sending.write_all(&[7; 1 << 20])?;
+        sent_mib += 1;
     }
     drop(sending);
     let received = receiving.join().expect("the receiver does not panic").context("receive")?;
-    ensure!(received == u64::from(IMAGE_MIB) << 20, "only {received} bytes were received");
-    Ok(f64::from(IMAGE_MIB) / begun.elapsed().as_secs_f64())
+    ensure!(received == u64::from(sent_mib) << 20, "only {received} bytes were received");
+    Ok(f64::from(sent_mib) / begun.elapsed().as_secs_f64())
 }
