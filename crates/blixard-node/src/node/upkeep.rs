@@ -234,18 +234,6 @@ pub(super) async fn keep_membership(
         match known {
             Some(known) => {
                 was_member = true;
-                let current = NodeRecord { joined_at: known.joined_at, ..me.current() };
-                if current != known && *contact.borrow() {
-                    let by = Actor::Node(id);
-                    let command = Command { request: None, at: clock::now(), by, change: Change::UpdateNode(current) };
-                    match me.raft.propose(&command).await {
-                        Ok(Ok(_)) => tracing::info!("reported changes of this node"),
-                        Ok(Err(rejection)) => {
-                            tracing::warn!(%rejection, "the cluster rejected this node's record")
-                        }
-                        Err(error) => tracing::debug!(%error, "failed to report changes of this node; retrying"),
-                    }
-                }
                 // The relay and the addresses can change after the node has become ready.
                 stage.send_if_modified(|stage| match stage {
                     Stage::Member(published) => {
@@ -263,6 +251,19 @@ pub(super) async fn keep_membership(
                         Err(error) => {
                             tracing::warn!(error = format!("{error:#}"), "failed to update the registry file")
                         }
+                    }
+                }
+                // This can wait long for the leader, so tools on this host get the new addresses first.
+                let current = NodeRecord { joined_at: known.joined_at, ..me.current() };
+                if current != known && *contact.borrow() {
+                    let by = Actor::Node(id);
+                    let command = Command { request: None, at: clock::now(), by, change: Change::UpdateNode(current) };
+                    match me.raft.propose(&command).await {
+                        Ok(Ok(_)) => tracing::info!("reported changes of this node"),
+                        Ok(Err(rejection)) => {
+                            tracing::warn!(%rejection, "the cluster rejected this node's record")
+                        }
+                        Err(error) => tracing::debug!(%error, "failed to report changes of this node; retrying"),
                     }
                 }
             }
