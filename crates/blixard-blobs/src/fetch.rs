@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{Manifest, Part};
+use blixard_runtime::tasks;
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -240,7 +241,7 @@ impl Images {
             for holder in holders.borrow_and_update().iter() {
                 if known.insert(holder.endpoint) {
                     job.expect(*holder);
-                    serving.spawn(job.clone().serve(*holder));
+                    serving.spawn_on(job.clone().serve(*holder), &tasks::bulk());
                 }
             }
             let ended = tokio::select! {

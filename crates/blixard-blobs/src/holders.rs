@@ -1,8 +1,9 @@
 //! One source of a fetch: its connection, and the ranges that it claims to have. The claim only decides what the source
 //! is asked for. The content that it sends is checked against the hash.
 
-use std::sync::Mutex;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -127,8 +128,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Source {
     pub(super) holder: Holder,
     pub(super) connection: Connection,
+    /// All connections to the source. They take requests in turn.
+    connections: Mutex<VecDeque<Connection>>,
     /// Shortest round trip so far. Delays of a busy link say nothing about the distance.
-    round_trip: Mutex<Duration>,
+    round_trip: Mutex<Option<Duration>>,
     failed: AtomicBool,
     /// True once the source has reported its ranges.
     has_reported: AtomicBool,
@@ -140,9 +143,29 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(holder: Holder, connection: Connection) -> Self {
-        let round_trip = Mutex::new(Duration::MAX);
+        let round_trip = Mutex::new(None);
         let (failed, has_reported, silent, learned) = Default::default();
-        Self { holder, connection, round_trip, failed, has_reported, silent, learned }
+        let connections = Mutex::new([connection.clone()].into());
+        Self { holder, connection, connections, round_trip, failed, has_reported, silent, learned }
+    }
+
+    fn connections(&self) -> MutexGuard<'_, VecDeque<Connection>> {
+        self.connections.lock().expect("no holder of this lock panics")
+    }
+
+    /// Returns the connection for the next request.
+    pub(super) fn next_connection(&self) -> Connection {
+        let mut connections = self.connections();
+        connections.rotate_left(1);
+        connections[0].clone()
+    }
+
+    /// Opens one more connection to a member. It closes when this source is dropped.
+    pub(super) async fn add_connection(&self, transport: &Transport) {
+        match transport.dial_known(self.holder.endpoint, Protocol::Blobs).await {
+            Ok(connection) => self.connections().push_back(connection),
+            Err(error) => tracing::debug!(%error, "failed to open another connection to a source"),
+        }
     }
 
     /// Returns true if the source takes no more requests on this connection.
@@ -183,19 +206,22 @@ impl Source {
 
     /// Failure of a request, with the source's own reason if it refused.
     pub(super) fn failure(&self, error: impl fmt::Display) -> SourceFailure {
-        SourceFailure::on(&self.connection, error)
+        let closed = self.connections().iter().find(|connection| connection.close_reason().is_some()).cloned();
+        SourceFailure::on(closed.as_ref().unwrap_or(&self.connection), error)
+    }
+
+    /// Returns the shortest round trip so far, once the connection has selected a path.
+    pub(super) fn round_trip(&self) -> Option<Duration> {
+        let now = self.connection.paths().iter().find(|path| path.is_selected()).map(|path| path.rtt());
+        let mut shortest = self.round_trip.lock().expect("no holder of this lock panics");
+        *shortest = now.into_iter().chain(*shortest).min();
+        *shortest
     }
 
     /// Classifies the source as near or far: by its site if known, otherwise by its shortest round trip so far.
     pub(super) fn tier(&self) -> Tier {
-        let paths = self.connection.paths();
-        let now = paths.iter().find(|path| path.is_selected()).map_or(Duration::MAX, |path| path.rtt());
-        let shortest = {
-            let mut shortest = self.round_trip.lock().expect("no holder of this lock panics");
-            *shortest = now.min(*shortest);
-            *shortest
-        };
-        if self.holder.same_site.unwrap_or(shortest <= NEAR_ROUND_TRIP_MAX) { Tier::Near } else { Tier::Far }
+        let is_near = self.round_trip().is_some_and(|shortest| shortest <= NEAR_ROUND_TRIP_MAX);
+        if self.holder.same_site.unwrap_or(is_near) { Tier::Near } else { Tier::Far }
     }
 
     /// Asks the source which ranges of a blob it has now.
@@ -242,6 +268,21 @@ mod tests {
     use bao_tree::ChunkNum;
 
     use super::*;
+    use crate::testing::{members, whole};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn requests_take_turns_on_the_connections_of_a_source() {
+        let [holder, target] = members().await;
+        let hash = holder.import_disk(&[7; 5000]).await.parts()[0].hash;
+        let holder = whole(holder.id());
+        let source = Source::new(holder, holder.connect(&target.transport).await.unwrap());
+        source.add_connection(&target.transport).await;
+        let [first, second, third] = [(); 3].map(|()| source.next_connection());
+        assert!(first.stable_id() != second.stable_id() && first.stable_id() == third.stable_id());
+        for connection in [first, second] {
+            assert_eq!(observe(&connection, hash).await.unwrap().size, 5000);
+        }
+    }
 
     #[tokio::test]
     async fn answers_with_an_invalid_length_are_refused() {

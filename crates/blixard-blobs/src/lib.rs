@@ -31,6 +31,7 @@ mod keep;
 mod limits;
 mod local;
 mod orders;
+mod parallelism;
 mod plan;
 mod progress;
 mod rehash;

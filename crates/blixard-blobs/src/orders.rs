@@ -153,9 +153,10 @@ fn stalled(_: Elapsed) -> SourceFailure {
 
 /// Requests ranges of a blob. Returns the content stream, and the blob's length according to the source.
 async fn open_content(source: &Source, request: GetRequest) -> Result<Option<(AtBlobContent, u64)>, SourceFailure> {
-    let streams = timeout(STALL_TIMEOUT, source.connection.open_bi()).await.map_err(stalled)?;
+    let connection = source.next_connection();
+    let streams = timeout(STALL_TIMEOUT, connection.open_bi()).await.map_err(stalled)?;
     let (send, recv) = streams.map_err(|error| source.failure(error))?;
-    let pair = StreamPair::new(source.connection.stable_id() as u64, recv, send);
+    let pair = StreamPair::new(connection.stable_id() as u64, recv, send);
     let connected = AtConnected::new(pair.t0, pair.recv, pair.send, request, RequestCounters::default());
     let connected = timeout(STALL_TIMEOUT, connected.next()).await.map_err(stalled)?;
     let ConnectedNext::StartRoot(answer) = connected.map_err(|error| source.failure(error))? else {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_core::{BlobHash, EndpointId, Part};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
@@ -13,7 +14,8 @@ use tokio::time::timeout;
 use super::demand::Priorities;
 use super::holders::{Holder, Source, SourceFailure, SourceFault};
 use super::local::Local;
-use super::plan::{Blob, Next, Plan, Tier, WORKERS_PER_SOURCE};
+use super::parallelism::Parallelism;
+use super::plan::{Blob, Next, Plan, Tier};
 use super::score::Misbehavior;
 use super::write_queue::WriteQueue;
 use super::{BlobError, FetchError, Images, NoSpace, Progress};
@@ -28,6 +30,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const STARVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that an idle worker waits before it asks the plan again. Speeds change even when no change is reported.
 const RECHECK_EVERY: Duration = Duration::from_millis(500);
+/// Time between two checks whether a source needs more workers or connections.
+const GROW_EVERY: Duration = Duration::from_millis(100);
 /// Shortest pause before a source that is fetching the image itself is asked again what it has. Doubles while it has
 /// nothing new.
 const POLL_MIN: Duration = Duration::from_millis(200);
@@ -231,10 +235,21 @@ impl Job {
         let (job, assigned) = (self.clone(), source.clone());
         polling.spawn(async move { job.poll_ranges(&assigned).await });
         let mut workers = JoinSet::new();
-        for _ in 0..WORKERS_PER_SOURCE {
-            let (job, source) = (self.clone(), source.clone());
-            workers.spawn(async move { job.work(&source).await });
-        }
+        let (mut dials, mut started) = (JoinSet::new(), Parallelism { workers: 0, connections: 1 });
+        let mut grow = |workers: &mut JoinSet<_>| {
+            let needed = self.parallelism(source);
+            while started.workers < needed.workers {
+                let (job, source) = (self.clone(), source.clone());
+                workers.spawn(async move { job.work(&source).await });
+                started.workers += 1;
+            }
+            while started.connections < needed.connections {
+                let (job, source) = (self.clone(), source.clone());
+                dials.spawn(async move { source.add_connection(&job.images.inner.transport).await });
+                started.connections += 1;
+            }
+        };
+        grow(&mut workers);
         for _ in 0..DEMAND_WORKERS_PER_SOURCE {
             let (job, source) = (self.clone(), source.clone());
             workers.spawn(async move { job.work_for_readers(&source).await });
@@ -252,6 +267,10 @@ impl Job {
                 },
                 Some(ended) = polling.join_next() => ended.map_or_else(|error| panicked(&error), Failure::Source),
                 () = changes.next(), if !source_counter.counts => continue,
+                () = tokio::time::sleep(GROW_EVERY) => {
+                    grow(&mut workers);
+                    continue;
+                }
             };
             // The other workers end on their own: they keep what they verified, and take no more orders.
             source.fail();
@@ -265,6 +284,14 @@ impl Job {
                 result = Err(failure);
             }
         }
+    }
+
+    fn parallelism(&self, source: &Source) -> Parallelism {
+        // Nodes of other clusters allow few connections, so they get one.
+        let processors =
+            if source.holder.catalog_secret.is_some() { 1 } else { Handle::current().metrics().num_workers() };
+        let rate = self.plan().rate(source.holder.endpoint);
+        Parallelism::needed(rate, source.round_trip().unwrap_or_default(), processors)
     }
 
     /// Tells the plan which tier a source belongs to.

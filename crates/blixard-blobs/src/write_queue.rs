@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bao_tree::io::BaoContentItem;
 use blixard_core::Part;
+use blixard_runtime::tasks;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -54,11 +55,11 @@ impl Drop for WriteQueue {
 }
 
 impl WriteQueue {
-    /// Starts the task that writes to the store. Must be called on a runtime.
+    /// Starts the task that writes to the store.
     pub(super) fn new(store: &Store, blob: Part) -> Self {
         let (waiting, changed, stored) = (Mutex::default(), Notify::new(), watch::Sender::new(Ok(0)));
         let shared = Arc::new(Shared { waiting, changed, stored });
-        tokio::spawn(shared.clone().write_batches(Writer::new(store, blob), blob));
+        tasks::bulk().spawn(shared.clone().write_batches(Writer::new(store, blob), blob));
         Self(shared)
     }
 

@@ -1,7 +1,13 @@
-//! Tasks that end with their owner, and threads for work that waits for a disk.
+//! Tasks that end with their owner, threads for bulk transfers, and threads for work that waits for a disk.
 
 use std::future::Future;
 use std::io;
+use std::sync::{Mutex, PoisonError};
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Name of the threads of [`bulk`].
+pub const BULK_THREAD: &str = "bulk";
 
 /// Task that is aborted when this value is dropped.
 #[derive(Debug)]
@@ -16,6 +22,18 @@ impl Drop for Tied {
 /// Starts a task that is aborted when the returned value is dropped.
 pub fn spawn_tied(task: impl Future<Output = ()> + Send + 'static) -> Tied {
     Tied(tokio::spawn(task))
+}
+
+/// Returns the runtime for transfers of images and shares, which has one thread per processor. Consensus and the API
+/// run on the caller's runtime, so they never queue behind these transfers. The threads start at the first call.
+pub fn bulk() -> Handle {
+    static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
+    let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    if runtime.is_none() {
+        let built = Builder::new_multi_thread().thread_name(BULK_THREAD).enable_all().build();
+        *runtime = built.inspect_err(|error| tracing::warn!(%error, "failed to start the threads for transfers")).ok();
+    }
+    runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone())
 }
 
 /// Runs blocking work on a thread of the blocking pool.

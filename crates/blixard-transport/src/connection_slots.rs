@@ -21,9 +21,9 @@ const STRANGERS_MAX: usize = 256;
 const CONNECTIONS_A_STRANGER_MAX: usize = 4;
 /// Maximum connections of all clients. Each running command has one.
 const CLIENTS_MAX: usize = 1024;
-/// Maximum connections of one client, which limits the concurrent commands of a script. Each may hold about 10 MB of
+/// Maximum connections of one client, which limits the concurrent commands of a script. Each may hold 2.5 MB of
 /// answers for a reader that reads nothing.
-const CONNECTIONS_A_CLIENT_MAX: usize = 32;
+const CONNECTIONS_A_CLIENT_MAX: usize = 128;
 /// Maximum connections of one member for one protocol. It needs one, but connections of a dead process remain until
 /// they time out.
 const CONNECTIONS_A_MEMBER_MAX: usize = 64;
@@ -131,7 +131,7 @@ mod tests {
         for (protocol, max) in [
             (Protocol::Join, 4),
             (Protocol::Share, 4),
-            (Protocol::Api, 32),
+            (Protocol::Api, 128),
             (Protocol::Raft, 64),
             (Protocol::Peer, 64),
             (Protocol::Blobs, 64),

@@ -11,10 +11,11 @@ use iroh::address_lookup::MemoryLookup;
 use iroh::endpoint::{ConnectError as DialError, ConnectingError};
 use iroh::endpoint::{Connection, ConnectionError};
 use iroh::{Endpoint, EndpointAddr};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::relay::Relays;
 use super::{BUSY, Protocol, REFUSED};
-use blixard_runtime::backoff;
+use blixard_runtime::{backoff, tasks};
 
 /// Time limit for dialling a peer. Hole punching and a connection through a relay can take a second or two.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -97,6 +98,24 @@ async fn close_if_silent(connection: Connection) {
 /// Dials a peer once.
 pub(super) async fn dial(
     endpoint: &Endpoint,
+    address: EndpointAddr,
+    peer: EndpointId,
+    protocol: Protocol,
+) -> Result<Connection, ConnectError> {
+    if !protocol.is_bulk() {
+        return handshake(endpoint.clone(), address, peer, protocol).await;
+    }
+    // QUIC runs a connection on the runtime that dials it.
+    let dialling = AbortOnDropHandle::new(tasks::bulk().spawn(handshake(endpoint.clone(), address, peer, protocol)));
+    dialling.await.map_err(|error| interrupted(peer, &error))?
+}
+
+fn interrupted(peer: EndpointId, error: &tokio::task::JoinError) -> ConnectError {
+    ConnectError::Unreachable { peer: peer.short(), reason: format!("the dial was interrupted: {error}") }
+}
+
+async fn handshake(
+    endpoint: Endpoint,
     address: EndpointAddr,
     peer: EndpointId,
     protocol: Protocol,
@@ -352,13 +371,7 @@ impl Connections {
             }
             dialled
         });
-        match dialling.await {
-            Ok(dialled) => dialled,
-            Err(error) => Err(ConnectError::Unreachable {
-                peer: peer.short(),
-                reason: format!("the dial was interrupted: {error}"),
-            }),
-        }
+        dialling.await.map_err(|error| interrupted(peer, &error))?
     }
 }
 

@@ -24,6 +24,7 @@ mod mapping;
 mod neighbours;
 mod observed;
 mod path;
+mod protocol;
 mod quality;
 mod registry;
 pub mod relay;
@@ -41,8 +42,7 @@ use anyhow::Context;
 use blixard_core::EndpointId;
 use blixard_core::limits::ADDRESSES_MAX;
 use iroh::address_lookup::MemoryLookup;
-use iroh::endpoint::{BindOpts, PortmapperConfig, QuicTransportConfig, VarInt, presets};
-use iroh::protocol::Router;
+use iroh::endpoint::{BindOpts, PortmapperConfig, QuicTransportConfig, QuicTransportConfigBuilder, VarInt, presets};
 use iroh::{Endpoint, EndpointAddr, NetReportConfig, RelayMap, RelayMode, TransportAddr};
 
 pub use access::{AccessList, REFUSED};
@@ -58,6 +58,7 @@ pub use mapping::PortMapping;
 pub use neighbours::read as read_neighbours;
 pub use neighbours::{Neighbour, look_around};
 pub use path::PathKind;
+pub use protocol::Protocol;
 pub use registry::Registry;
 pub use serving::{Handler, handler};
 pub use ticket::{Ticket, TicketError, TicketSecret};
@@ -73,7 +74,7 @@ use observed::ObservedAddresses;
 pub use observed::address_of_peer;
 pub use path::is_private;
 use relay::Relays;
-use serving::{Hook, Isolated};
+use serving::{Acceptor, Hook};
 pub use survey::{Candidate, RelaySeen, Survey};
 use traffic::ConnectionMonitor;
 pub use traffic::Traffic;
@@ -93,93 +94,12 @@ const STRANGER_STREAMS_MAX: u32 = 4;
 /// Maximum unread bytes on such a connection: more than one request to join.
 const STRANGER_RECEIVE_BYTES_MAX: u32 = 64 << 10;
 /// Maximum unread bytes on one client's connection. An upload is read as it arrives.
-const CLIENT_RECEIVE_BYTES_MAX: u32 = 8 << 20;
-
-/// A protocol between nodes, or between a client and a node. Both sides use the same names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Protocol {
-    /// Consensus, between members.
-    Raft,
-    /// Requests between members: consoles, logs and live views of each other's VMs.
-    Peer,
-    /// Packets that members forward for each other.
-    Hop,
-    /// The control API, for clients.
-    Api,
-    /// Requests to join the cluster. Open to strangers: one request of limited size per connection.
-    Join,
-    /// Shared files, for peers that have a ticket. Open to strangers: requests of limited size, each with the secret
-    /// of the ticket.
-    Share,
-    /// Image content, between members.
-    Blobs,
-    /// Synchronization of documents, between members.
-    Documents,
-    /// Values of documents, between members.
-    Values,
-    /// Documents of this cluster, for peers that have a ticket. Open to strangers: requests of limited size, each
-    /// with the secret of the ticket.
-    SharedDocuments,
-    /// Content of images that this cluster publishes, for peers that have the ticket of its catalog. Open to
-    /// strangers, which first send the secret of the ticket.
-    Published,
-}
-
-impl Protocol {
-    /// Name in the TLS handshake.
-    pub fn alpn(self) -> &'static [u8] {
-        match self {
-            Self::Raft => b"blixard/raft/1",
-            Self::Peer => b"blixard/peer/1",
-            Self::Hop => b"blixard/hop/1",
-            Self::Api => b"blixard/api/1",
-            Self::Join => b"blixard/join/1",
-            Self::Share => b"blixard/share/1",
-            Self::Blobs => iroh_blobs_alpn(),
-            Self::Documents => iroh_docs_alpn(),
-            Self::Values => b"blixard/values/1",
-            Self::SharedDocuments => b"blixard/documents/1",
-            Self::Published => b"blixard/images/1",
-        }
-    }
-
-    /// Name in metrics.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Raft => "raft",
-            Self::Peer => "peer",
-            Self::Hop => "hop",
-            Self::Api => "api",
-            Self::Join => "join",
-            Self::Share => "share",
-            Self::Blobs => "blobs",
-            Self::Documents => "documents",
-            Self::Values => "values",
-            Self::SharedDocuments => "shared_documents",
-            Self::Published => "published",
-        }
-    }
-
-    fn of_alpn(alpn: &[u8]) -> Option<Self> {
-        let members = [Self::Raft, Self::Peer, Self::Hop, Self::Blobs, Self::Documents, Self::Values];
-        let mut all =
-            members.into_iter().chain([Self::Api, Self::Join, Self::Share, Self::SharedDocuments, Self::Published]);
-        all.find(|protocol| protocol.alpn() == alpn)
-    }
-}
-
-/// Protocol name of iroh-blobs. A test in `blixard-node` compares it with the library's.
-const fn iroh_blobs_alpn() -> &'static [u8] {
-    b"/iroh-bytes/4"
-}
-
-/// Protocol name of iroh-docs. A test in `blixard-node` compares it with the library's.
-const fn iroh_docs_alpn() -> &'static [u8] {
-    b"/iroh-sync/1"
-}
+const CLIENT_RECEIVE_BYTES_MAX: u32 = 2 << 20;
+/// Maximum unacknowledged bytes on a connection that carries no bulk data: twice the maximum of one stream.
+const SEND_BYTES_MAX: u64 = 2_500_000;
 
 /// Settings of connections: keep-alive, and the limits that hold until the peer's key is checked.
-fn quic(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfig {
+fn quic(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfigBuilder {
     QuicTransportConfig::builder()
         .max_idle_timeout(Some(idle_timeout.try_into().expect("some seconds are a valid idle time-out")))
         .keep_alive_interval(keep_alive)
@@ -191,8 +111,7 @@ fn quic(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfig {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .receive_window(VarInt::from_u32(STRANGER_RECEIVE_BYTES_MAX))
         .datagram_receive_buffer_size(None)
-        .congestion_controller_factory(Arc::new(ByDistance))
-        .build()
+        .congestion_controller_factory(Arc::new(ByDistance::default()))
 }
 
 /// Addresses of a node or client.
@@ -239,7 +158,7 @@ struct Inner {
     mapping: Mapping,
     neighbours: OnceLock<Neighbours>,
     incarnation: u64,
-    router: std::sync::Mutex<Option<Router>>,
+    acceptor: std::sync::Mutex<Option<Acceptor>>,
 }
 
 impl Transport {
@@ -265,7 +184,7 @@ impl Transport {
             .address_lookup(hops.clone())
             .add_custom_transport(hops.network())
             .path_selector(Arc::new(DirectFirst))
-            .transport_config(quic(IDLE_TIMEOUT, KEEP_ALIVE))
+            .transport_config(quic(IDLE_TIMEOUT, KEEP_ALIVE).send_window(SEND_BYTES_MAX).build())
             .dns_resolver(domain::host_resolver().build())
             .relay_mode(if config.uses_relays { RelayMode::Custom(RelayMap::empty()) } else { RelayMode::Disabled })
             // A server cannot do anything about a captive portal.
@@ -285,7 +204,7 @@ impl Transport {
         let mut incarnation = [0; 8];
         getrandom::fill(&mut incarnation).context("generate a random number for this process")?;
         let incarnation = u64::from_le_bytes(incarnation);
-        let router = std::sync::Mutex::new(None);
+        let acceptor = std::sync::Mutex::new(None);
         let (slots, observed, neighbours) = (ConnectionSlots::default(), ObservedAddresses::default(), OnceLock::new());
         let inner = Inner {
             endpoint,
@@ -300,7 +219,7 @@ impl Transport {
             mapping: Mapping::default(),
             neighbours,
             incarnation,
-            router,
+            acceptor,
         };
         let inner = Arc::new(inner);
         inner.hops.attach(&inner);
@@ -310,15 +229,10 @@ impl Transport {
     /// Starts to accept connections, with one handler per protocol. The transport itself handles forwarded packets of
     /// other members.
     pub fn serve(&self, handlers: Vec<(Protocol, Handler)>) {
-        let mut builder = Router::builder(self.inner.endpoint.clone());
-        let hop = (Protocol::Hop, self.inner.hops.handler(&self.inner.endpoint));
-        for (protocol, handler) in handlers.into_iter().chain([hop]) {
-            let (access, slots) = (self.inner.access.clone(), self.inner.slots.clone());
-            let handler = Isolated { protocol, handler: Arc::from(handler), access, slots };
-            builder = builder.accept(protocol.alpn(), handler);
-        }
-        let router = builder.spawn();
-        *self.inner.router.lock().expect("no holder of this lock panics") = Some(router);
+        let Inner { endpoint, access, slots, hops, acceptor, .. } = &*self.inner;
+        let handlers = handlers.into_iter().chain([(Protocol::Hop, hops.handler(endpoint))]).collect();
+        let started = Acceptor::start(endpoint.clone(), handlers, access.clone(), slots.clone());
+        *acceptor.lock().expect("no holder of this lock panics") = Some(started);
     }
 
     /// Key of this endpoint.
@@ -415,11 +329,9 @@ impl Transport {
     pub async fn close(&self) {
         self.inner.neighbours.get().into_iter().for_each(Neighbours::stop);
         self.inner.mapping.close();
-        let router = self.inner.router.lock().expect("no holder of this lock panics").take();
-        if let Some(router) = router
-            && let Err(error) = router.shutdown().await
-        {
-            tracing::debug!(%error, "a protocol handler failed before the shutdown");
+        let acceptor = self.inner.acceptor.lock().expect("no holder of this lock panics").take();
+        if let Some(acceptor) = acceptor {
+            acceptor.stop().await;
         }
         self.inner.endpoint.close().await;
         self.inner.connections.clear();

@@ -1,16 +1,26 @@
 //! Accepts connections: refuses keys without access, and passes the others to their handlers. Each protocol has one
-//! handler, and each connection one task.
+//! handler, and each connection one task. Connections with bulk data run on the bulk threads, encryption included.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_core::EndpointId;
-use iroh::endpoint::{AfterHandshakeOutcome, Connection, EndpointHooks, Side, VarInt};
+use blixard_runtime::tasks;
+use iroh::Endpoint;
+use iroh::endpoint::{AfterHandshakeOutcome, Connection, EndpointHooks, Incoming, ServerConfig, Side, VarInt};
 use iroh::protocol::{AcceptError, DynProtocolHandler, ProtocolHandler};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::congestion::ByDistance;
 use super::connection_slots::{BUSY, ConnectionSlots};
 use super::connections::Connections;
 use super::traffic::ConnectionMonitor;
-use super::{AccessList, CLIENT_RECEIVE_BYTES_MAX, Protocol, RECEIVE_BYTES_MAX, REFUSED, STREAMS_MAX};
+use super::{
+    AccessList, CLIENT_RECEIVE_BYTES_MAX, IDLE_TIMEOUT, KEEP_ALIVE, Protocol, RECEIVE_BYTES_MAX, REFUSED, STREAMS_MAX,
+    quic,
+};
 
 /// Checks the key of each peer right after the handshake, and records the connections.
 #[derive(Debug)]
@@ -87,54 +97,158 @@ fn raise_limits(connection: &Connection, protocol: Protocol) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));
 }
 
-/// Runs a handler in its own task: a panic that reached the router would close the endpoint for all peers. Also
-/// rejects connections above the limits, and closes a connection when its key loses access.
+/// Task that accepts connections. iroh's own router cannot choose the threads and settings of a connection.
 #[derive(Debug)]
-pub(super) struct Isolated {
-    pub(super) protocol: Protocol,
-    pub(super) slots: ConnectionSlots,
-    pub(super) handler: Arc<dyn DynProtocolHandler>,
-    pub(super) access: AccessList,
+pub(super) struct Acceptor {
+    stopping: CancellationToken,
+    task: AbortOnDropHandle<()>,
 }
 
-impl ProtocolHandler for Isolated {
-    async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
-        let handler = self.handler.clone();
-        let peer = connection.remote_id();
-        let (key, alpn) = (EndpointId(*peer.as_bytes()), connection.alpn().to_vec());
-        let _slot = match self.slots.take(self.protocol, key, self.access.is_member(&key)) {
+impl Acceptor {
+    pub(super) fn start(
+        endpoint: Endpoint,
+        handlers: BTreeMap<Protocol, Handler>,
+        access: AccessList,
+        slots: ConnectionSlots,
+    ) -> Self {
+        let alpn = |protocol: &Protocol| protocol.alpn().to_vec();
+        endpoint.set_alpns(handlers.keys().map(alpn).collect());
+        let bulk_alpns = handlers.keys().filter(|protocol| protocol.is_bulk()).map(alpn).collect();
+        let bulk = quic(IDLE_TIMEOUT, KEEP_ALIVE).congestion_controller_factory(Arc::new(ByDistance::for_bulk()));
+        let bulk = endpoint.create_server_config_builder(bulk_alpns).set_transport_config(bulk.build()).build();
+        let server = Arc::new(Server { handlers, access, slots, bulk: Arc::new(bulk) });
+        let stopping = CancellationToken::new();
+        let task = AbortOnDropHandle::new(tokio::spawn(server.run(endpoint, stopping.clone())));
+        Self { stopping, task }
+    }
+
+    /// Stops accepting connections, and shuts the handlers down. Open connections end when the endpoint closes.
+    pub(super) async fn stop(self) {
+        self.stopping.cancel();
+        if let Err(error) = self.task.await {
+            tracing::debug!(%error, "a protocol handler failed during the shutdown");
+        }
+    }
+}
+
+struct Server {
+    handlers: BTreeMap<Protocol, Handler>,
+    access: AccessList,
+    slots: ConnectionSlots,
+    /// Settings of connections with bulk data.
+    bulk: Arc<ServerConfig>,
+}
+
+impl Server {
+    async fn run(self: Arc<Self>, endpoint: Endpoint, stopping: CancellationToken) {
+        let mut connections = JoinSet::new();
+        loop {
+            let incoming = tokio::select! {
+                biased;
+                () = stopping.cancelled() => None,
+                Some(_) = connections.join_next() => continue,
+                incoming = endpoint.accept() => incoming,
+            };
+            let Some(incoming) = incoming else { break };
+            // QUIC runs a connection on the runtime that accepts it, so the choice comes before the handshake.
+            if offered(&incoming).is_some_and(|protocol| protocol.is_bulk() && self.handlers.contains_key(&protocol)) {
+                connections.spawn_on(self.clone().accept(incoming, Some(self.bulk.clone())), &tasks::bulk());
+            } else {
+                connections.spawn(self.clone().accept(incoming, None));
+            }
+        }
+        futures::future::join_all(self.handlers.values().map(|handler| handler.shutdown())).await;
+        connections.shutdown().await;
+    }
+
+    async fn accept(self: Arc<Self>, incoming: Incoming, settings: Option<Arc<ServerConfig>>) {
+        let accepting = match settings {
+            Some(settings) => incoming.accept_with(settings),
+            None => incoming.accept(),
+        };
+        let serving = async {
+            let mut accepting = accepting?;
+            let protocol =
+                Protocol::of_alpn(&accepting.alpn().await?).filter(|known| self.handlers.contains_key(known));
+            let protocol = protocol.ok_or_else(|| anyhow::anyhow!("its protocol is not served"))?;
+            anyhow::Ok(self.serve(protocol, accepting.await?).await?)
+        };
+        if let Err(error) = serving.await {
+            tracing::debug!(%error, "an incoming connection failed");
+        }
+    }
+
+    /// Runs a handler in its own task, so that a panic ends only its connection. Rejects connections above the limits,
+    /// and closes a connection when its key loses access.
+    async fn serve(self: &Arc<Self>, protocol: Protocol, connection: Connection) -> Result<(), AcceptError> {
+        let key = EndpointId(*connection.remote_id().as_bytes());
+        let _slot = match self.slots.take(protocol, key, self.access.is_member(&key)) {
             Ok(slot) => slot,
             Err(reason) => {
-                tracing::debug!(peer = %peer.fmt_short(), reason, "refused a connection above the limit");
+                tracing::debug!(peer = %key.short(), reason, "refused a connection above the limit");
                 connection.close(BUSY.into(), reason.as_bytes());
                 return Ok(());
             }
         };
-        raise_limits(&connection, self.protocol);
-        let weak = connection.weak_handle();
-        let mut serving = tokio::spawn(async move { handler.accept(connection).await });
+        raise_limits(&connection, protocol);
+        let (weak, server) = (connection.weak_handle(), self.clone());
+        let mut serving = tokio::spawn(async move { server.handlers[&protocol].accept(connection).await });
         let served = tokio::select! {
             served = &mut serving => served,
-            reason = self.access.revoked(&key, &alpn) => {
-                tracing::info!(peer = %peer.fmt_short(), reason, "closed a connection that is no longer allowed");
+            reason = self.access.revoked(&key, protocol.alpn()) => {
+                tracing::info!(peer = %key.short(), reason, "closed a connection that is no longer allowed");
                 if let Some(connection) = weak.upgrade() {
                     connection.close(REFUSED.into(), reason.as_bytes());
                 }
                 serving.await
             }
         };
-        match served {
-            Ok(result) => result,
-            Err(error) => {
-                if error.is_panic() {
-                    tracing::error!(peer = %peer.fmt_short(), "a protocol handler panicked; closed its connection");
-                }
-                Ok(())
+        served.unwrap_or_else(|error| {
+            if error.is_panic() {
+                tracing::error!(peer = %key.short(), "a protocol handler panicked; closed its connection");
             }
-        }
+            Ok(())
+        })
     }
+}
 
-    async fn shutdown(&self) {
-        self.handler.shutdown().await;
+/// Returns the protocol that the first packet of a connection asks for. It is not authenticated, and grants nothing.
+fn offered(incoming: &Incoming) -> Option<Protocol> {
+    Protocol::of_alpn(&incoming.decrypt()?.alpns()?.next()?.ok()?)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::{SecretKey, Transport, TransportConfig};
+
+    #[tokio::test]
+    async fn only_bulk_protocols_are_served_on_the_bulk_threads() {
+        let open = async || {
+            let bind = vec![([127, 0, 0, 1], 0).into()];
+            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+        };
+        let (caller, peer) = (open().await, open().await);
+        let name_thread = async |connection: Connection| {
+            let (mut send, _) = connection.accept_bi().await.unwrap();
+            let thread = std::thread::current();
+            send.write_all(thread.name().unwrap().as_bytes()).await.unwrap();
+            drop(send);
+            connection.closed().await;
+        };
+        let cases =
+            [(Protocol::Raft, false), (Protocol::Peer, false), (Protocol::Blobs, true), (Protocol::Share, true)];
+        peer.access().set_members([caller.id()]);
+        peer.serve(cases.iter().map(|(protocol, _)| (*protocol, handler(name_thread))).collect());
+        for (protocol, is_bulk) in cases {
+            let connection = caller.dial(&peer.address(), protocol).await.unwrap();
+            let (send, mut recv) = connection.open_bi().await.unwrap();
+            drop(send);
+            let thread = String::from_utf8(recv.read_to_end(200).await.unwrap()).unwrap();
+            assert_eq!(thread == tasks::BULK_THREAD, is_bulk, "{protocol:?} ran on {thread}");
+        }
+        caller.close().await;
+        peer.close().await;
     }
 }

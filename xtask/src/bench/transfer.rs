@@ -37,6 +37,8 @@ const LIMIT_MIB: u32 = 30;
 const GOAL_GAIN: f64 = 2.5;
 /// Interval between two checks whether a daemon answers.
 const POLL: Duration = Duration::from_millis(20);
+/// Interval between two checks of the copies. Each starts a command, which takes processor time from the transfer.
+const COPIES_POLL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let rsync = process::find("rsync");
@@ -151,6 +153,7 @@ pub(super) fn copies(cluster: &mut Cluster, image: &str, count: usize) -> Result
     let started = Instant::now();
     cluster.ask(1, &["cluster", "set", "--copies", &count.to_string()])?;
     cluster.wait_for(&format!("{count} copies of image {image}"), |cluster| {
+        std::thread::sleep(COPIES_POLL);
         let image = cluster.ask_json(1, &["image", "show", image])?;
         let holders = cluster::array(&image, "/holders")?;
         ensure!(holders.len() >= count, "only the nodes {holders:?} have it");

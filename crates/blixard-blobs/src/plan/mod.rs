@@ -36,7 +36,7 @@ use piece::{Has, PIECE_BYTES_MAX, Piece, State, bytes};
 use source::Source;
 pub(super) use source::Tier;
 
-/// Concurrent requests to each source. While one waits for its first byte, the other keeps the link busy.
+/// Fewest concurrent requests to a source. While one waits for its first byte, the other keeps the link busy.
 pub(super) const WORKERS_PER_SOURCE: usize = 2;
 /// Target duration of a request in milliseconds: long compared with its round trip, and short enough that a source that
 /// fails costs little.
@@ -144,6 +144,11 @@ impl Plan {
         if let Some(source) = self.sources.get_mut(&source) {
             source.has_failed = true;
         }
+    }
+
+    /// Speed of a source in bytes per second; 0 while unknown.
+    pub(super) fn rate(&self, source: EndpointId) -> u64 {
+        self.sources.get(&source).map_or(0, Source::rate)
     }
 
     /// Moves a source to another tier.

@@ -199,19 +199,17 @@ async fn the_connections_of_one_key_are_limited() {
     let bench = Bench::new();
     let (_, node, honest) = bench.one(&[]).await;
     let client = new_client(&honest, ClientRole::Viewer).await;
-    for (protocol, key, max) in [(Protocol::Join, SecretKey::generate(), 4), (Protocol::Api, client, 32)] {
-        let mut endpoints = Vec::new();
-        for _ in 0..max + 2 {
-            endpoints.push(endpoint(key.clone(), &node).await);
-        }
+    for (protocol, key, max) in [(Protocol::Join, SecretKey::generate(), 4), (Protocol::Api, client, 128)] {
+        let endpoint = endpoint(key, &node).await;
+        let peer = Registry::read(node.registry()).unwrap().endpoint_id;
         let is_busy = |connection: &Connection| {
             connection.close_reason().is_some_and(|reason| format!("{reason:?}").contains(&BUSY.to_string()))
         };
         // The node learns of the client a moment after the grant, and idle connections of unknown endpoints are closed
         // soon. So the test repeats this until all connections exist at once.
         until("a connection above the limit to be refused", async || {
-            let connecting = endpoints.iter().map(|endpoint| connect(endpoint, &node, protocol));
-            let connections = futures::future::join_all(connecting).await;
+            let connecting = (0..max + 2).map(async |_| endpoint.dial_known(peer, protocol).await.ok());
+            let connections: Vec<_> = futures::future::join_all(connecting).await.into_iter().flatten().collect();
             let busy = futures::future::join_all(connections.iter().map(async |connection| {
                 tokio::time::timeout(SLOW_INTERVAL, connection.closed()).await.is_ok() && is_busy(connection)
             }));

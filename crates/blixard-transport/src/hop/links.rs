@@ -114,7 +114,7 @@ impl Links {
 
 async fn dial(endpoint: &Endpoint, helper: EndpointId) -> anyhow::Result<Connection> {
     let id = iroh::EndpointId::from_bytes(&helper.0)?;
-    let options = ConnectOptions::new().with_transport_config(quic(IDLE_TIMEOUT, KEEP_ALIVE));
+    let options = ConnectOptions::new().with_transport_config(quic(IDLE_TIMEOUT, KEEP_ALIVE).build());
     let connecting = endpoint.connect_with_opts(EndpointAddr::new(id), Protocol::Hop.alpn(), options).await?;
     let connection = connecting.await?;
     ensure!(direct_round_trip(&connection).is_some(), "it is reachable only through other members");

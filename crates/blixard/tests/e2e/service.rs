@@ -111,8 +111,8 @@ fn node_without_a_quorum_is_not_ready() {
 #[test]
 fn concurrent_commands_beyond_the_connection_limit_all_succeed() {
     let cluster = Cluster::start(Plan::fake(1));
-    // A client may have 32 connections at the same time.
-    let commands: Vec<Child> = (0..56)
+    // A client may have 128 connections at the same time.
+    let commands: Vec<Child> = (0..150)
         .map(|_| {
             let mut command = cluster.env.command(&["vm", "list", "--addr", cluster.address(1)]);
             command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
@@ -120,6 +120,26 @@ fn concurrent_commands_beyond_the_connection_limit_all_succeed() {
         .collect();
     for command in commands {
         CommandResult::of(command.wait_with_output().unwrap()).ends_with(0);
+    }
+}
+
+#[test]
+fn a_hundred_commands_wait_for_their_vms_at_the_same_time() {
+    let mut cluster = Cluster::with_disk(Plan::fake(2));
+    // The vms wait for this node. It does not vote.
+    cluster.kill(&[2]);
+    let create = |number| {
+        let name = format!("vm-{number}");
+        let mut command = cluster.env.command(&["vm", "create", &name, "--image", "disk", "--node", "2"]);
+        command.args(["--addr", cluster.address(1)]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let commands: Vec<Child> = (0..100).map(create).collect();
+    eventually("all vms", || (cluster.ask(1, &["vm", "list"])?.as_array()?.len() == 100).then_some(()));
+    for mut command in commands {
+        let is_waiting = command.try_wait().unwrap().is_none();
+        command.kill().unwrap();
+        let output = command.wait_with_output().unwrap();
+        assert!(is_waiting, "{}", String::from_utf8_lossy(&output.stderr));
     }
 }
 

@@ -2,6 +2,12 @@
 //!
 //! Long paths use BBR, which measures their capacity. CUBIC would take each lost packet for congestion, and fill
 //! every buffer on the way. On short paths the CPU is the limit, and CUBIC needs less of it.
+//!
+//! For bulk data, two corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), and its window
+//! shrinks when packets queue up on the path (`queue_limit.rs`).
+
+mod loss_allowance;
+mod queue_limit;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -10,17 +16,38 @@ use std::time::{Duration, Instant};
 use noq_proto::RttEstimator;
 use noq_proto::congestion::{Bbr3Config, Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 
+use loss_allowance::LossAllowance;
+use queue_limit::QueueLimit;
+
 /// A path counts as short when its shortest round trip is below this time.
 const NEAR: Duration = Duration::from_millis(2);
 
 /// Creates the controller of each path.
-#[derive(Debug)]
-pub(super) struct ByDistance;
+#[derive(Debug, Default)]
+pub(super) struct ByDistance {
+    /// Common origin of time for all paths with bulk data. `None` for other paths.
+    bulk_epoch: Option<Instant>,
+}
+
+impl ByDistance {
+    pub(super) fn for_bulk() -> Self {
+        Self { bulk_epoch: Some(Instant::now()) }
+    }
+}
 
 impl ControllerFactory for ByDistance {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Chosen { controller: Arc::new(Bbr3Config::default()).build(now, mtu), is_near: false, mtu })
+        let controller = Arc::new(Bbr3Config::default()).build(now, mtu);
+        let bulk = self.bulk_epoch.map(|epoch| Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) });
+        Box::new(Chosen { controller, is_near: false, mtu, bulk })
     }
+}
+
+/// Corrections of BBR for bulk data.
+#[derive(Debug, Clone, Copy)]
+struct Bulk {
+    losses: LossAllowance,
+    queue: QueueLimit,
 }
 
 /// BBR, replaced by CUBIC when the path turns out to be short.
@@ -29,6 +56,7 @@ struct Chosen {
     controller: Box<dyn Controller>,
     is_near: bool,
     mtu: u16,
+    bulk: Option<Bulk>,
 }
 
 impl Chosen {
@@ -37,7 +65,7 @@ impl Chosen {
         if !self.is_near && shortest < NEAR {
             let mut config = CubicConfig::default();
             config.initial_window(self.controller.window().max(self.controller.initial_window()));
-            (self.controller, self.is_near) = (Arc::new(config).build(now, self.mtu), true);
+            (self.controller, self.is_near, self.bulk) = (Arc::new(config).build(now, self.mtu), true, None);
         }
     }
 }
@@ -57,6 +85,10 @@ impl Controller for Chosen {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, number: u64, app_limited: bool, rtt: &RttEstimator) {
         self.choose(now, rtt.min());
+        if let Some(bulk) = &mut self.bulk {
+            bulk.losses.acknowledged(bytes);
+            bulk.queue.acknowledged(now, sent, bytes);
+        }
         self.controller.on_ack(now, sent, bytes, number, app_limited, rtt);
     }
 
@@ -69,7 +101,9 @@ impl Controller for Chosen {
     }
 
     fn on_packet_lost(&mut self, bytes: u16, number: u64, now: Instant) {
-        self.controller.on_packet_lost(bytes, number, now);
+        if !self.bulk.as_mut().is_some_and(|bulk| bulk.losses.covers(bytes.into())) {
+            self.controller.on_packet_lost(bytes, number, now);
+        }
     }
 
     fn on_spurious_congestion_event(&mut self) {
@@ -86,11 +120,13 @@ impl Controller for Chosen {
     }
 
     fn window(&self) -> u64 {
-        self.controller.window()
+        self.controller.window().min(self.bulk.map_or(u64::MAX, |bulk| bulk.queue.window()))
     }
 
     fn metrics(&self) -> ControllerMetrics {
-        self.controller.metrics()
+        let mut metrics = self.controller.metrics();
+        metrics.congestion_window = self.window();
+        metrics
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -117,7 +153,7 @@ mod tests {
     /// Returns the controller of a new path after these shortest round trips.
     fn after(round_trips: &[Duration]) -> Box<Chosen> {
         let now = Instant::now();
-        let mut chosen = Arc::new(ByDistance).build(now, 1452).into_any().downcast::<Chosen>().unwrap();
+        let mut chosen = Arc::new(ByDistance::default()).build(now, 1452).into_any().downcast::<Chosen>().unwrap();
         round_trips.iter().for_each(|shortest| chosen.choose(now, *shortest));
         chosen
     }
@@ -138,7 +174,8 @@ mod tests {
     fn cubic_begins_with_the_window_of_bbr() {
         let (now, mut config) = (Instant::now(), Bbr3Config::default());
         config.initial_window(1 << 20);
-        let mut chosen = Chosen { controller: Arc::new(config).build(now, 1452), is_near: false, mtu: 1452 };
+        let mut chosen =
+            Chosen { controller: Arc::new(config).build(now, 1452), is_near: false, mtu: 1452, bulk: None };
         chosen.choose(now, Duration::ZERO);
         assert!(uses::<Cubic>(&chosen));
         assert_eq!(chosen.window(), 1 << 20);

@@ -1,0 +1,58 @@
+//! Decides how many requests and connections a fetch uses for one source.
+
+use std::time::Duration;
+
+use super::plan::WORKERS_PER_SOURCE;
+
+/// Bytes that one stream keeps in flight. Its window is a little larger, and cannot be raised: QUIC closes a connection
+/// whose stream has buffered too many packets.
+const STREAM_BYTES: u128 = 1 << 20;
+/// Round trips of data that the streams of a source can have in flight. A stream that loses a packet waits for two.
+const ROUND_TRIPS: u128 = 5;
+/// Maximum concurrent requests on one connection. Their windows fill the sender's buffer.
+const WORKERS_MAX: usize = 8;
+/// Bytes per second from which the thread that encrypts a connection may be the limit.
+const CONNECTION_RATE: u64 = 128 << 20;
+/// Maximum connections to one source. One thread receives the packets of all of them.
+const CONNECTIONS_MAX: usize = 4;
+
+/// Concurrent requests to a source, and the connections that they share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Parallelism {
+    pub(super) workers: usize,
+    pub(super) connections: usize,
+}
+
+impl Parallelism {
+    /// Returns the parallelism with which a source could exceed its current rate, given in bytes per second.
+    pub(super) fn needed(rate: u64, round_trip: Duration, processors: usize) -> Self {
+        let count = |number: u128| usize::try_from(number).unwrap_or(usize::MAX);
+        // Each connection keeps two threads busy: one decrypts, the other verifies and writes.
+        let connections_max = (processors / 2).clamp(1, CONNECTIONS_MAX);
+        let connections = count(u128::from(rate / CONNECTION_RATE) + 1).min(connections_max);
+        let streams = count(u128::from(rate) * round_trip.as_millis() * ROUND_TRIPS / 1000 / STREAM_BYTES);
+        let workers = streams.saturating_add(WORKERS_PER_SOURCE * connections).min(WORKERS_MAX * connections);
+        Self { workers, connections }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_paths_get_more_requests_and_fast_paths_more_connections() {
+        let needed = |mib_per_s: u64, round_trip_ms, processors| {
+            let needed = Parallelism::needed(mib_per_s << 20, Duration::from_millis(round_trip_ms), processors);
+            (needed.workers, needed.connections)
+        };
+        assert_eq!(needed(0, 300, 32), (2, 1));
+        assert_eq!(needed(1, 50, 32), (2, 1));
+        assert_eq!(needed(20, 50, 32), (7, 1));
+        assert_eq!(needed(100, 300, 32), (8, 1));
+        assert_eq!(needed(110, 0, 32), (2, 1));
+        assert_eq!(needed(250, 0, 32), (4, 2));
+        assert_eq!(needed(2000, 0, 32), (8, 4));
+        assert_eq!(needed(2000, 0, 1), (2, 1));
+    }
+}
