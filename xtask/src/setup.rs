@@ -18,8 +18,16 @@ pub enum Tool {
     QemuImg,
     /// `gzip`: packs the initramfs.
     Gzip,
-    /// `zstd`: unpacks kernel modules that the distribution has compressed with it.
+    /// `zstd`: unpacks kernel modules and disks.
     Zstd,
+    /// `xz`: packs and unpacks disks in tests.
+    Xz,
+    /// `bzip2`: packs and unpacks disks in tests.
+    Bzip2,
+    /// `zip`: packs disks in tests.
+    Zip,
+    /// `ssh-keygen`, with `ssh-agent`: makes and holds keys in tests.
+    Ssh,
     /// `cpio`: unpacks rpm packages.
     Cpio,
     /// `groff`: formats manual pages.
@@ -64,6 +72,10 @@ pub const TESTS: &[Tool] = &[
     Tool::QemuImg,
     Tool::Gzip,
     Tool::Zstd,
+    Tool::Xz,
+    Tool::Bzip2,
+    Tool::Zip,
+    Tool::Ssh,
     Tool::Cpio,
     Tool::Groff,
     Tool::Ip,
@@ -91,6 +103,10 @@ impl Tool {
             Self::QemuImg => "qemu-img",
             Self::Gzip => "gzip",
             Self::Zstd => "zstd",
+            Self::Xz => "xz",
+            Self::Bzip2 => "bzip2",
+            Self::Zip => "zip",
+            Self::Ssh => "ssh-keygen",
             Self::Cpio => "cpio",
             Self::Groff => "groff",
             Self::Ip => "ip",
@@ -128,8 +144,14 @@ impl Tool {
             (Self::QemuImg, Debian | Ubuntu) => "qemu-utils",
             (Self::QemuImg, Fedora | Arch | Alpine) => "qemu-img",
             (Self::Gzip, _) => "gzip",
-            (Self::Zstd, Ubuntu | Arch) => "zstd",
-            (Self::Zstd, Debian | Fedora | Alpine) => return None,
+            (Self::Zstd, _) => "zstd",
+            (Self::Xz, Debian | Ubuntu) => "xz-utils",
+            (Self::Xz, _) => "xz",
+            (Self::Bzip2, _) => "bzip2",
+            (Self::Zip, _) => "zip",
+            (Self::Ssh, Debian | Ubuntu | Alpine) => "openssh-client",
+            (Self::Ssh, Fedora) => "openssh-clients",
+            (Self::Ssh, Arch) => "openssh",
             (Self::Cpio, Fedora) => "cpio",
             (Self::Cpio, _) => return None,
             (Self::Groff, Debian | Ubuntu | Fedora) => "groff-base",

@@ -29,7 +29,7 @@ impl std::str::FromStr for CacheMax {
         let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
         let number: u64 = number.parse().map_err(|_| wrong())?;
-        let shift = match unit {
+        let shift = match unit.trim().to_ascii_lowercase().as_str() {
             "%" => {
                 return u8::try_from(number)
                     .ok()
@@ -37,9 +37,9 @@ impl std::str::FromStr for CacheMax {
                     .map(Self::Percent)
                     .ok_or_else(wrong);
             }
-            "MiB" | "M" => 20,
-            "GiB" | "G" => 30,
-            "TiB" | "T" => 40,
+            "mib" | "mi" | "mb" | "m" => 20,
+            "gib" | "gi" | "gb" | "g" => 30,
+            "tib" | "ti" | "tb" | "t" => 40,
             _ => return Err(wrong()),
         };
         number.checked_mul(1 << shift).filter(|bytes| *bytes > 0).map(Self::Bytes).ok_or_else(wrong)

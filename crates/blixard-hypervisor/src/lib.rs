@@ -88,7 +88,7 @@ mod root;
 mod seed;
 mod spec;
 
-pub use disk::{DiskFacts, InspectError, KernelFormat, inspect_disk, inspect_kernel};
+pub use disk::{DiskFacts, InspectError, KernelFormat, inspect_disk, inspect_kernel, unpack_disk};
 pub use driver::{
     Capabilities, ConsoleError, Driver, LaunchError, ListError, LogError, RemoveError, SettleError, StopError,
 };

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal};
 use rustix::io::FdFlags;
-use rustix::thread::{CapabilitySet, CapabilitySets, Gid, Uid};
+use rustix::thread::{CapabilitySet, CapabilitySets, Gid, Uid, UnshareFlags};
 
 /// Interval at which a tool with a time limit is checked.
 const TOOL_POLL: Duration = Duration::from_millis(5);
@@ -20,6 +20,8 @@ const TOOL_OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of supplementary groups. A hypervisor needs at most one, that of /dev/kvm. The list is on the stack,
 /// because nothing may allocate between fork and exec.
 const ACCOUNT_GROUPS_MAX: usize = 4;
+/// Id of the user and group that own no files.
+const UNPRIVILEGED_ID: u32 = 65_534;
 
 /// Starts a guard for a vm's folder, in a new session. The guard reports on its standard output.
 #[allow(unsafe_code)]
@@ -188,6 +190,64 @@ pub(crate) fn run_tool(command: &[OsString], input: &[u8], limit: Duration) -> i
     })
 }
 
+/// A tool that reads a file of unknown origin. It is killed when this value is dropped.
+pub(crate) struct Converter {
+    child: Child,
+    stderr: Option<std::thread::JoinHandle<Vec<u8>>>,
+}
+
+impl Converter {
+    /// Returns true when tools run as another user than this process.
+    pub(crate) fn changes_user() -> bool {
+        rustix::process::geteuid().is_root()
+    }
+
+    /// Starts a tool without privileges and, where the kernel allows a new namespace, without a network.
+    #[allow(unsafe_code)]
+    pub(crate) fn start(program: &str, arguments: &[&str], input: File, output: OwnedFd) -> io::Result<Self> {
+        let account = Self::changes_user().then(|| Account { id: UNPRIVILEGED_ID, groups: vec![] });
+        let namespaces =
+            UnshareFlags::NEWNET | if account.is_some() { UnshareFlags::empty() } else { UnshareFlags::NEWUSER };
+        let rights = Rights { account, keeps_bind: false };
+        let mut command = Command::new(program);
+        command.args(arguments).current_dir("/").stdin(input).stdout(output).stderr(Stdio::piped());
+        command.env_clear().env("LC_ALL", "C").envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        // SAFETY: between fork and exec the closure makes only plain system calls, in a process of one thread.
+        unsafe {
+            command.pre_exec(move || {
+                // Containers and some distributions forbid new namespaces.
+                let _ = rustix::thread::unshare_unsafe(namespaces);
+                apply_rights(&rights)?;
+                nix::sys::prctl::set_no_new_privs()?;
+                Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)
+            });
+        }
+        let failed = |error| io::Error::other(format!("start {program}: {error}; install it on this host"));
+        let mut child = command.spawn().map_err(failed)?;
+        Ok(Self { stderr: Some(drain(child.stderr.take())), child })
+    }
+
+    pub(crate) fn is_running(&mut self) -> io::Result<bool> {
+        Ok(self.child.try_wait()?.is_none())
+    }
+
+    /// Waits for the end of the tool. The inner error is the first line of its messages.
+    pub(crate) fn finish(mut self) -> io::Result<Result<(), String>> {
+        let status = self.child.wait()?;
+        let stderr = self.stderr.take().and_then(|reader| reader.join().ok()).unwrap_or_default();
+        let first = String::from_utf8_lossy(&stderr).trim().lines().next().map(str::to_owned);
+        Ok(if status.success() { Ok(()) } else { Err(first.unwrap_or_else(|| status.to_string())) })
+    }
+}
+
+impl Drop for Converter {
+    fn drop(&mut self) {
+        // The tool may have ended already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
 fn drain(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<Vec<u8>> {
     std::thread::spawn(move || {
         let mut kept = vec![];
@@ -204,4 +264,21 @@ fn split(command: &[OsString]) -> io::Result<(&Path, &[OsString])> {
     let (program, arguments) =
         command.split_first().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the command is empty"))?;
     Ok((Path::new(program), arguments))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn converters_have_no_privileges_and_no_network() {
+        let (shown, output) = io::pipe().unwrap();
+        let files = ["/proc/self/status", "/proc/self/net/fib_trie"];
+        let tool = Converter::start("cat", &files, File::open("/dev/null").unwrap(), output.into()).unwrap();
+        let shown = io::read_to_string(shown).unwrap();
+        tool.finish().unwrap().unwrap();
+        assert!(shown.contains("CapEff:\t0000000000000000") && shown.contains("NoNewPrivs:\t1"), "{shown}");
+        assert!(!shown.contains("Uid:\t0") && !shown.contains("127.0.0.1"), "{shown}");
+    }
 }

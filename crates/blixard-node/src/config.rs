@@ -4,6 +4,7 @@
 mod cache;
 mod relay;
 mod shown;
+mod text;
 mod witness;
 
 use std::collections::BTreeMap;
@@ -20,8 +21,10 @@ pub use blixard_consensus::RaftConfig;
 use blixard_runtime::damage::read_bounded;
 pub use blixard_runtime::secret::Redacted;
 use blixard_runtime::secret::without_tickets;
+use blixard_runtime::text::decode_text;
 pub use cache::{CacheConfig, CacheMax};
 pub use relay::{RelayConfig, RelayMode};
+use text::{Kind, expand_home, parse};
 
 /// Offset of the HTTP port from the UDP port of `bind`.
 pub const HTTP_PORT_OFFSET: u16 = 1000;
@@ -177,18 +180,6 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Type of a setting's value. It determines how text from the environment or a flag is parsed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Number,
-    Switch,
-    Text,
-    /// Comma-separated.
-    List,
-    /// Comma-separated `key=value`.
-    Map,
-}
-
 /// All settings: the key in the file, the type of the value, and the default in TOML. An empty default means none.
 const SETTINGS: &[(&str, Kind, &str)] = &[
     ("id", Kind::Number, ""),
@@ -244,31 +235,6 @@ fn setting(key: &str) -> Option<(&'static str, Kind)> {
     SETTINGS.iter().find(|(name, ..)| *name == key).map(|(name, kind, _)| (*name, *kind))
 }
 
-/// Parses text from the environment or a flag.
-fn parse(kind: Kind, text: &str) -> anyhow::Result<Value> {
-    let safe = Redacted(text);
-    let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
-    Ok(match kind {
-        Kind::Text => Value::String(text.to_owned()),
-        Kind::Number => Value::Integer(text.trim().parse().with_context(|| format!("{safe:?} is not a whole number"))?),
-        Kind::Switch => match text.trim() {
-            "true" | "1" | "yes" | "on" => Value::Boolean(true),
-            "false" | "0" | "no" | "off" => Value::Boolean(false),
-            _ => bail!("{safe:?} is neither true nor false"),
-        },
-        Kind::List => Value::Array(items().map(|item| Value::String(item.to_owned())).collect()),
-        Kind::Map => {
-            let mut table = toml::Table::new();
-            for item in items() {
-                let invalid = || format!("{:?} is not of the form KEY=VALUE", Redacted(item));
-                let (key, value) = item.split_once('=').with_context(invalid)?;
-                table.insert(key.to_owned(), Value::String(value.to_owned()));
-            }
-            Value::Table(table)
-        }
-    })
-}
-
 impl Layers {
     /// Returns the defaults.
     pub fn defaults() -> Self {
@@ -286,7 +252,7 @@ impl Layers {
     /// # Errors
     /// When the file cannot be read, is not TOML, or has an unknown setting.
     pub fn file(self, path: &Path) -> anyhow::Result<Self> {
-        let read = || -> anyhow::Result<String> { Ok(String::from_utf8(read_bounded(path, FILE_BYTES_MAX)?)?) };
+        let read = || decode_text(&read_bounded(path, FILE_BYTES_MAX)?).context("it is not text: save it as UTF-8");
         let text = read().with_context(|| format!("read configuration file {}", path.display()))?;
         self.text(&text, path)
     }
@@ -333,7 +299,10 @@ impl Layers {
     pub fn environment(mut self, variables: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
         for (key, kind, _) in SETTINGS {
             let name = format!("BLIXARD_{}", key.to_ascii_uppercase().replace('.', "_"));
-            if let Some(text) = variables(&name) {
+            // An empty list replaces that of the file. Other empty variables count as unset.
+            if let Some(text) =
+                variables(&name).filter(|text| !text.is_empty() || matches!(kind, Kind::List | Kind::Map))
+            {
                 let value = parse(*kind, &text).with_context(|| format!("read environment variable {name}"))?;
                 self.values.insert(key, (Redacted(value), Origin::Environment(name)));
             }
@@ -365,10 +334,11 @@ impl Layers {
         if !self.values.contains_key("id") {
             bail!("the node id is missing: give --id N, set BLIXARD_ID, or write id = N in the configuration file");
         }
-        let config: NodeConfig = match Value::Table(self.table()).try_into() {
+        let mut config: NodeConfig = match Value::Table(self.table()).try_into() {
             Ok(config) => config,
             Err(error) => bail!("the configuration cannot be read: {}", self.invalid_settings(&error)),
         };
+        config.data_dir = expand_home(config.data_dir);
         config.check()?;
         Ok(config)
     }

@@ -23,6 +23,7 @@ pub use api::join::JoinRefusal;
 pub use blixard_consensus::Role;
 pub use blixard_runtime::damage::Damage;
 pub use blixard_runtime::secret::without_tickets;
+pub use blixard_runtime::text::decode_text;
 pub use blixard_runtime::trace;
 pub use blixard_transport as transport;
 pub use node::{Asked, Ended, Finding, JoinPlan, Node, StartError, explain_join};

@@ -9,4 +9,5 @@ pub mod metrics;
 pub mod private_file;
 pub mod secret;
 pub mod tasks;
+pub mod text;
 pub mod trace;

@@ -49,7 +49,8 @@ fn read(file: &str) -> Vec<(String, Promises)> {
 fn broken(subject: &str, released: &Promises, today: &Promises) -> Vec<String> {
     let is_requirement = |promise: &&String| promise.starts_with(REQUIRED);
     let missing = released.difference(today).filter(|promise| !is_requirement(promise));
-    let added = today.difference(released).filter(is_requirement);
+    let was_required_once = |promise: &&String| released.contains(promise.trim_end_matches("..."));
+    let added = today.difference(released).filter(|promise| is_requirement(promise) && !was_required_once(promise));
     let missing = missing.map(|promise| format!("{subject}: missing: {promise}"));
     missing.chain(added.map(|promise| format!("{subject}: newly {promise}"))).collect()
 }
@@ -133,7 +134,8 @@ fn add_commands(name: &str, found: &mut BTreeMap<String, Promises>) {
     for (argument, text) in entries(&help, "Arguments").into_iter().chain(entries(&help, "Options")) {
         let short = argument.split([',', ' ']).next().unwrap();
         promises.extend(possible_values(&text).into_iter().map(|value| format!("{short}={value}")));
-        promises.insert(argument.to_owned());
+        // An argument that may be repeated may also be given once.
+        promises.extend([argument, argument.trim_end_matches("...")].map(str::to_owned));
     }
     for (verb, text) in entries(&help, "Commands").into_iter().filter(|(verb, _)| *verb != "help") {
         let inner = format!("{name} {verb}");

@@ -56,14 +56,9 @@ pub(crate) fn blixard(profile: Profile) -> Result<PathBuf> {
 /// Builds `blixard` and examples of `blixard-node`, with cargo's progress on the terminal.
 pub(crate) fn build(profile: Profile, examples: &[&str]) -> Result<Binaries> {
     let mut command = process::cargo();
-    match profile {
-        // The features of external packages depend on the selected crates. With the whole workspace and its tests
-        // selected, the external packages are the same as for the tests, so one build serves both. The tests of the
-        // command line also build the program.
-        Profile::Dev if examples.is_empty() => command.args(["test", "--no-run", "--workspace", "--test", "cli"]),
-        // In a test build, an example would not run its own code.
-        _ => command.args(["build", "--profile", profile.name(), "--workspace", "--bin", "blixard"]),
-    };
+    // The features of external packages depend on the selected crates. With the whole workspace they are the same as
+    // for the tests, so one build serves both.
+    command.args(["build", "--profile", profile.name(), "--workspace", "--bin", "blixard"]);
     for example in examples {
         command.args(["--example", example]);
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::kind::{Kind, SECTOR_BYTES, read_head};
 use super::qcow2::{self, Flaw};
 use super::search_path;
 use crate::process;
@@ -18,9 +19,6 @@ use crate::spec::DiskFormat;
 /// Time limit of a `qemu-img` call. `qemu-img check` reads all metadata, which takes some seconds for a terabyte on a
 /// slow disk.
 const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(120);
-/// Bytes read of a raw image to recognise its content. The btrfs signature has the highest offset, 64 KiB.
-const HEAD_BYTES: u64 = 68 * 1024;
-const SECTOR_BYTES: u64 = 512;
 
 /// Facts about an accepted disk image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,36 +65,6 @@ impl InspectError {
     }
 }
 
-/// Unsupported formats, recognised so that the error can name them: offset, signature, name.
-const UNSUPPORTED: &[(usize, &[u8], &str)] = &[
-    (0, b"KDMV", "a VMDK image"),
-    (0, b"# Disk DescriptorFile", "a VMDK descriptor"),
-    (0, b"vhdxfile", "a VHDX image"),
-    (0, b"conectix", "a VHD image"),
-    (64, &[0x7f, 0x10, 0xda, 0xbe], "a VDI image"),
-    (0, b"QED\0", "a QED image"),
-    (0, b"WithoutFreeSpace", "a Parallels image"),
-    (0, b"LUKS\xba\xbe", "encrypted with LUKS"),
-];
-const COMPRESSED: &[(&[u8], &str)] = &[
-    (&[0x1f, 0x8b], "gzip"),
-    (&[0xfd, b'7', b'z', b'X', b'Z', 0], "xz"),
-    (&[0x28, 0xb5, 0x2f, 0xfd], "zstd"),
-    (b"BZh", "bzip2"),
-    (b"PK\x03\x04", "zip"),
-];
-/// Signatures of usable raw disks, with their offsets: a boot sector (which a partition table also has) or a file
-/// system.
-const CONTENTS: &[(usize, &[u8])] = &[
-    (510, &[0x55, 0xaa]),
-    (1080, &[0x53, 0xef]),             // ext2, ext3, ext4
-    (0, b"XFSB"),                      // xfs
-    (65_600, b"_BHRfS_M"),             // btrfs
-    (0, b"hsqs"),                      // squashfs
-    (1024, &[0xe2, 0xe1, 0xf5, 0xe0]), // erofs
-    (32_769, b"CD001"),                // ISO 9660
-];
-
 /// Inspects a disk image. `qemu_img` is the tool that confirms the result; it is searched in `PATH` when it has no
 /// slash. The image is not rejected when the tool is missing.
 pub fn inspect_disk(path: &Path, qemu_img: &Path) -> Result<DiskFacts, InspectError> {
@@ -120,22 +88,18 @@ fn inspect(path: &Path) -> Result<DiskFacts, Flaw> {
 /// Inspects the content of a file that has `file_bytes` bytes.
 pub(crate) fn inspect_content(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<DiskFacts, Flaw> {
     let refused = |reason: String| Err(Flaw::Refused(reason));
-    let mut head = vec![];
-    file.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-    let has = |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
-    if has(0, &qcow2::MAGIC.to_be_bytes()) {
-        file.seek(SeekFrom::Start(0))?;
-        let virtual_bytes = qcow2::check(file, file_bytes)?;
-        return Ok(DiskFacts { format: DiskFormat::Qcow2, virtual_bytes, file_bytes, is_confirmed: false });
-    }
-    if let Some((.., name)) = UNSUPPORTED.iter().find(|(at, mark, _)| has(*at, mark)) {
-        return refused(format!("it is {name}; make a qcow2 of it with `qemu-img convert -O qcow2`"));
-    }
-    if let Some((_, name)) = COMPRESSED.iter().find(|(mark, _)| has(0, mark)) {
-        return refused(format!("it is compressed with {name}; decompress it first"));
-    }
-    if !CONTENTS.iter().any(|(at, mark)| has(*at, mark)) {
-        return refused("it is neither a qcow2 nor a raw disk with a boot sector or a file system".into());
+    match Kind::of(&read_head(file)?) {
+        Some(Kind::Raw) => {}
+        Some(Kind::Qcow2) => {
+            file.seek(SeekFrom::Start(0))?;
+            let virtual_bytes = qcow2::check(file, file_bytes)?;
+            return Ok(DiskFacts { format: DiskFormat::Qcow2, virtual_bytes, file_bytes, is_confirmed: false });
+        }
+        Some(kind @ Kind::Unsupported(_)) => {
+            return refused(format!("it is {kind}; make a qcow2 of it with `qemu-img convert -O qcow2`"));
+        }
+        Some(kind) => return refused(format!("it is {kind}; `blixard image import` converts it when it is a file")),
+        None => return refused("it is neither a qcow2 nor a raw disk with a boot sector or a file system".into()),
     }
     if !file_bytes.is_multiple_of(SECTOR_BYTES) {
         return refused(format!(
@@ -180,6 +144,7 @@ fn confirm(path: &Path, tool: &Path, facts: &DiskFacts) -> Result<(), Flaw> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::super::kind::SIGNATURES;
     use super::*;
 
     fn reason(path: &Path) -> String {
@@ -193,13 +158,7 @@ mod tests {
     fn unsupported_and_compressed_formats_are_named() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image");
-        for (at, mark, name) in UNSUPPORTED {
-            let mut bytes = vec![0; 4096];
-            bytes[*at..at + mark.len()].copy_from_slice(mark);
-            std::fs::write(&path, bytes).unwrap();
-            assert!(reason(&path).contains(name), "{name}");
-        }
-        for (mark, name) in COMPRESSED {
+        for (mark, name) in [("KDMV", "VMDK"), ("vhdxfile", "VHDX"), ("QED\0", "QED"), ("BZh", "bzip2")] {
             std::fs::write(&path, mark).unwrap();
             assert!(reason(&path).contains(name), "{name}");
         }
@@ -214,7 +173,7 @@ mod tests {
     fn raw_disks_must_have_whole_sectors() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image");
-        for (at, mark) in CONTENTS {
+        for (at, mark, _) in SIGNATURES.iter().filter(|(.., kind)| *kind == Kind::Raw) {
             let mut bytes = vec![0; 128 * 1024];
             bytes[*at..at + mark.len()].copy_from_slice(mark);
             std::fs::write(&path, &bytes).unwrap();

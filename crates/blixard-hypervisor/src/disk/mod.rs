@@ -1,14 +1,19 @@
-//! Disks and kernels: checks of files from other sources, and the overlay that a vm writes to.
+//! Disks and kernels: checks and conversion of files from other sources, and the overlay that a vm writes to.
 
+mod convert;
 pub(crate) mod inspect;
 pub(crate) mod kernel;
+mod kind;
 pub(crate) mod overlay;
 pub(crate) mod qcow2;
+mod scratch;
+mod unpack;
 
 use std::path::{Path, PathBuf};
 
 pub use inspect::{DiskFacts, InspectError, inspect_disk};
 pub use kernel::{KernelFormat, inspect_kernel};
+pub use unpack::unpack_disk;
 
 /// Finds a program: at the given path when it has a slash, otherwise in `PATH`.
 pub(crate) fn search_path(program: &Path) -> Option<PathBuf> {

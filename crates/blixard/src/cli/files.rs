@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, bail};
+use blixard_hypervisor::{InspectError, unpack_disk};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use tokio::fs::File;
@@ -12,11 +13,13 @@ use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
 
 use super::output;
-use super::progress::ByteBar;
-use crate::failure::Failure;
+use super::progress::{ByteBar, StatusLine};
+use crate::failure::{Exit, Failure};
 
 /// Bytes read at once from a file for an upload: large enough that reading costs little compared to sending.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Folder for unpacked disks, unless `TMPDIR` names another. On many hosts /tmp is in memory.
+const SCRATCH_FOLDER: &str = "/var/tmp";
 /// Path that stands for standard input or output.
 const STDIO: &str = "-";
 
@@ -72,6 +75,25 @@ impl Source {
         // Virtual files, as in /proc, report a size of 0. Their size is known only after reading.
         let bytes_total = Some(meta.len()).filter(|bytes| meta.is_file() && *bytes > 0);
         Ok(Self { reader: Box::new(file), name, bytes_total, failure })
+    }
+
+    /// Opens a disk like [`Self::open`]. Unpacks and converts a regular file first, if a node cannot use it as it is.
+    pub(super) async fn open_disk(path: &Path) -> anyhow::Result<Self> {
+        let source = Self::open(path).await?;
+        if source.bytes_total.is_none() {
+            return Ok(source);
+        }
+        let folder = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty()).unwrap_or(SCRATCH_FOLDER.into());
+        let (path, line) = (path.to_owned(), StatusLine::start());
+        let report = move |step: &str, bytes| line.set(&format!("{step}: {}", output::bytes(bytes)));
+        match tokio::task::spawn_blocking(move || unpack_disk(&path, Path::new(&folder), &report)).await? {
+            Ok(None) => Ok(source),
+            Ok(Some(disk)) => {
+                Ok(Self { bytes_total: Some(disk.metadata()?.len()), reader: Box::new(File::from_std(disk)), ..source })
+            }
+            Err(refusal @ InspectError::Refused { .. }) => bail!(Failure::new(Exit::Conflict, refusal)),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Returns a name for messages.

@@ -12,6 +12,7 @@ use blixard_node::api::{AddImage, BlobView, Client, ComparedView, ImageSource, I
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
+use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
 use super::files::{self, Sink, Source};
 use super::output::{self, Output, Table};
@@ -149,6 +150,8 @@ The exit code is 13 while a copy is damaged and no other node has the content.")
         /// The file to write, or - for standard output.
         #[arg(short = 'o', long = "output", value_name = "FILE")]
         file: PathBuf,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -171,7 +174,8 @@ pub(super) struct Import {
     /// Set the name of the image: lower-case letters, digits, `.`, `_` and `-`.
     #[arg(long, value_name = "NAME")]
     name: ImageName,
-    /// A bootable disk, qcow2 or raw, or - for standard input.
+    /// A bootable disk: qcow2, raw, VMDK, VDI, VHD or VHDX, also compressed or in an archive such as OVA. Or - for a
+    /// qcow2 or raw disk on standard input.
     #[arg(value_name = "DISKFILE", required_unless_present = "kernel", conflicts_with = "kernel")]
     disk: Option<PathBuf>,
     /// Use this Linux kernel instead of a bootable disk.
@@ -180,7 +184,7 @@ pub(super) struct Import {
     /// Use this initial ramdisk with the kernel.
     #[arg(long, value_name = "FILE", requires = "kernel", conflicts_with = "disk")]
     initrd: Option<PathBuf>,
-    /// Use this root disk with the kernel, qcow2 or raw.
+    /// Use this root disk with the kernel, in any format of DISKFILE.
     #[arg(long, value_name = "FILE", requires = "kernel", conflicts_with = "disk")]
     root: Option<PathBuf>,
     /// Pass this command line to the kernel.
@@ -269,7 +273,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
-        Verb::Export { name, part, file } => node.ask(async |client| export(client, &name, part, &file).await).await,
+        Verb::Export { name, part, file, confirmation } => {
+            if !files::is_stdio(&file) && file.is_file() {
+                confirmation.ask(&format!("{} exists. Replace it?", file.display())).await?;
+            }
+            node.ask(async |client| export(client, &name, part, &file).await).await
+        }
     }
 }
 
@@ -284,8 +293,12 @@ async fn import_image(node: NodeAddress, import: Import) -> anyhow::Result<()> {
         Some(path) => Source::open(path).await.map(Some),
         None => Ok(None),
     };
-    let (disk, kernel) = (open(&disk).await?, open(&kernel).await?);
-    let (initrd, root) = (open(&initrd).await?, open(&root).await?);
+    let open_disk = async |path: &Option<PathBuf>| match path {
+        Some(path) => Source::open_disk(path).await.map(Some),
+        None => Ok(None),
+    };
+    let (kernel, initrd) = (open(&kernel).await?, open(&initrd).await?);
+    let (disk, root) = (open_disk(&disk).await?, open_disk(&root).await?);
     node.ask(async |client| {
         if let Some(base) = &base {
             ensure_comparable(&client.image(base).await?)?;

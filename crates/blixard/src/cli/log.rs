@@ -18,12 +18,12 @@ use crate::failure::Failure;
 pub(super) const VARIABLE: &str = "BLIXARD_LOG";
 /// Default log filter of a node. The node logs its own events. Errors that a library returns are logged once, where the
 /// node handles them, so libraries log only errors that they cannot return. Some targets are off because they log in
-/// normal operation: iroh for each endpoint that closes, and the DHT every other second while none of its nodes
-/// answers.
+/// normal operation: iroh for each endpoint that closes, openraft for each request that arrives while it stops, and the
+/// DHT every other second while none of its nodes answers.
 pub(super) const NODE_FILTER: &str = "info,iroh=error,iroh::socket::transports::relay=off,iroh::socket::transports::relay::actor=error,iroh_relay=error,iroh_relay::server=off,iroh_blobs=error,noq=error,noq_proto=error,\
                                       noq_udp=error,netwatch=error,n0_mainline=off,\
                                       iroh_mainline_address_lookup=error,openraft=error,\
-                                      openraft::progress=warn,hyper=error";
+                                      openraft::progress=warn,openraft::raft::raft_inner=off,hyper=error";
 
 /// Format of a node's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -53,6 +53,8 @@ impl<W: Write> Write for WithoutTickets<W> {
 fn current_targets(filter: &str) -> String {
     let current = |directive: &str| match directive.trim() {
         "blixard_node" => "blixard_".to_owned(),
+        // As the name of a target, this word would silence the log.
+        word if word.eq_ignore_ascii_case("warning") => "warn".to_owned(),
         _ => directive.replace("blixard_node=", "blixard_="),
     };
     filter.split(',').map(current).collect::<Vec<_>>().join(",")
@@ -107,6 +109,11 @@ mod tests {
         });
         let log = std::fs::read_to_string(path).unwrap();
         assert!(log.contains("from the leader") && !log.contains("from a library"), "{log}");
+    }
+
+    #[test]
+    fn warning_is_a_level() {
+        assert_eq!(current_targets("WARNING,iroh=off"), "warn,iroh=off");
     }
 
     #[test]

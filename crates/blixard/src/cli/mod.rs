@@ -10,6 +10,7 @@ mod catalog;
 mod client;
 mod cluster;
 mod config;
+mod confirmation;
 mod connect;
 mod context;
 mod discover;
@@ -257,6 +258,20 @@ fn with_other_groups(mut error: clap::Error, command: &clap::Command) -> clap::E
     error
 }
 
+/// Commands that are never suggested for a word that only looks like them.
+const HARMFUL: [&str; 10] = ["cancel", "delete", "gc", "leave", "recover", "remove", "restart", "revoke", "rm", "stop"];
+
+fn without_harmful_tips(mut error: clap::Error) -> clap::Error {
+    use clap::error::{ContextKind, ContextValue};
+    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
+        similar.retain(|name| !HARMFUL.contains(&name.as_str()));
+        if !similar.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+        }
+    }
+    error
+}
+
 /// Returns the text of an error about the command line without tickets, or `None` if clap's own text shows none. A
 /// mistyped ticket still contains its secret.
 fn text_without_tickets(error: &mut clap::Error) -> Option<String> {
@@ -285,7 +300,7 @@ fn exit_with(mut error: clap::Error) -> ! {
 pub(crate) fn parse() -> Cli {
     let mut command = command();
     let matches = command.try_get_matches_from_mut(std::env::args_os());
-    let matches = matches.unwrap_or_else(|error| exit_with(with_other_groups(error, &command)));
+    let matches = matches.unwrap_or_else(|error| exit_with(without_harmful_tips(with_other_groups(error, &command))));
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with(error.format(&mut command)));
     let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
     cli.full_name = ["blixard"].into_iter().chain(verbs.map(|(verb, _)| verb)).collect::<Vec<_>>().join(" ");
@@ -344,7 +359,7 @@ fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> any
 
 fn block_on<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     // One worker thread serves all short tasks: passing tasks between threads costs more than the tasks themselves.
-    // Disk access and long computations run on other threads.
+    // Bulk transfers, disk access and long computations run on other threads.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.context("start the async runtime")?;
     let result = runtime.block_on(verb);

@@ -11,7 +11,6 @@ use blixard_node::transport::{Domain, Ticket};
 const UNLIMITED: &str = "unlimited";
 /// Word for "no limit" of a rate. Rates take [`UNLIMITED`], too.
 const NO_RATE: &str = "none";
-const KIB_PER_MIB: u64 = 1024;
 
 /// Number of nodes that may join with a token; `None` for any number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +99,9 @@ pub(super) fn node_label(text: &str) -> Result<Label, String> {
 
 /// Parses a duration.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("M is ambiguous: write 30m for minutes, or 3months".to_owned());
+    }
     humantime::parse_duration(text.trim())
         .map_err(|_| "expected a number with a unit, such as 500ms, 30s, 5m or 1h".to_owned())
 }
@@ -128,23 +130,22 @@ pub(super) fn uses(text: &str) -> Result<Uses, String> {
 
 /// Parses an amount of memory or disk, in whole MiB.
 pub(super) fn mebibytes(text: &str) -> Result<u64, String> {
-    let expected = || "expected a whole number with a unit, such as 512M, 10G or 1T (powers of 1024)".to_owned();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| expected())?;
+    let expected = || "expected a number with a unit, such as 512M, 1.5G or 1T (powers of 1024)".to_owned();
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let number: f64 = number.parse().map_err(|_| expected())?;
     let unit = unit.trim().to_ascii_lowercase();
-    let mib = match unit.strip_suffix("ib").unwrap_or(&unit) {
-        "k" if number.is_multiple_of(KIB_PER_MIB) => Some(number / KIB_PER_MIB),
-        "k" => return Err("it must be a multiple of 1M".to_owned()),
-        "m" => Some(number),
-        "g" => number.checked_mul(1 << 10),
-        "t" => number.checked_mul(1 << 20),
+    let power = match ["ib", "i", "b"].iter().find_map(|suffix| unit.strip_suffix(suffix)).unwrap_or(&unit) {
+        "k" => -1,
+        "m" => 0,
+        "g" => 1,
+        "t" => 2,
         _ => return Err(expected()),
     };
-    match mib {
-        Some(0) => Err("it must be at least 1M".to_owned()),
-        Some(mib) => Ok(mib),
-        None => Err("the size is too large".to_owned()),
+    match number * 1024_f64.powi(power) {
+        ..1.0 => Err("it must be at least 1M".to_owned()),
+        mib if mib >= u64::MAX as f64 => Err("the size is too large".to_owned()),
+        mib if mib.fract() > 0.0 => Err(format!("it must be a multiple of 1M, such as {}M", mib.ceil())),
+        mib => Ok(mib as u64),
     }
 }
 
@@ -194,20 +195,29 @@ mod tests {
 
     #[test]
     fn sizes_are_whole_mebibytes() {
-        for (text, mib) in
-            [("1M", 1), ("512m", 512), ("2048K", 2), ("10G", 10240), ("1GiB", 1024), ("3 MiB", 3), ("2T", 2 << 20)]
-        {
+        for (text, mib) in [
+            ("1M", 1),
+            ("512m", 512),
+            ("2048K", 2),
+            ("10G", 10240),
+            ("1GiB", 1024),
+            ("3 MiB", 3),
+            ("2T", 2 << 20),
+            ("2GB", 2048),
+            ("2Gi", 2048),
+            ("1.5G", 1536),
+        ] {
             assert_eq!(mebibytes(text), Ok(mib), "{text}");
         }
         for text in [
             "",
             "512",
             "M",
-            "1.5G",
+            "1.3G",
             "-1M",
             "0M",
             "512K",
-            "10GB",
+            "1.2.3G",
             "1P",
             "10G5",
             "99999999999999999999M",
@@ -225,6 +235,7 @@ mod tests {
         for text in ["", "30", "-1s", "soon", "1x"] {
             assert!(duration(text).is_err_and(|error| error.contains("30s")), "{text}");
         }
+        assert!(duration("1h 30M").is_err_and(|error| error.contains("30m")) && duration("1month").is_ok());
         assert_eq!(ttl("1h"), Ok(Ttl(Some(Duration::from_secs(3600)))));
         assert_eq!(ttl("unlimited"), Ok(Ttl(None)));
         assert!(ttl("0s").is_err() && ttl("forever").is_err());

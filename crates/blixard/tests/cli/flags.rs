@@ -170,7 +170,7 @@ fn errors_about_values_show_a_valid_one() {
         (&create, "--vcpus", "0", "1..=240"),
         (&create, "--vcpus", "241", "1..=240"),
         (&create, "--memory", "256", "512M"),
-        (&create, "--memory", "1GB", "512M"),
+        (&create, "--memory", "1Gbit", "512M"),
         (&create, "--disk", "0G", "at least 1M"),
         (&create, "--node", "a", "1 or higher"),
         (&create, "--require", "zone", "zone=home"),
@@ -244,6 +244,10 @@ fn common_aliases_work_and_similar_commands_are_suggested() {
     }
     let import = ran(&["vm", "import"]).ends_with(2);
     assert!(import.stderr.contains("there is `blixard image import`"), "{import:?}");
+    for (typed, harmful) in [("destroy", "'restart'"), ("set", "'stop'")] {
+        let unknown = ran(&["vm", typed, "web"]).ends_with(2);
+        assert!(!unknown.stderr.contains(harmful), "{unknown:?}");
+    }
     // For a simple typing error, the program suggests the similar command.
     let slip = ran(&["vm", "lst"]).ends_with(2);
     assert!(slip.stderr.contains("'list'") && !slip.stderr.contains("there is"), "{slip:?}");

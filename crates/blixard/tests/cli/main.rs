@@ -4,7 +4,9 @@
 
 mod console;
 mod contexts;
+mod disk_formats;
 mod documents;
+mod first_boot;
 mod flags;
 mod images;
 mod nodes;

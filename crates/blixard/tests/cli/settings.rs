@@ -80,3 +80,38 @@ fn errors_output_and_logs_hide_tickets() {
     });
     assert!(log.contains("(a ticket)") && !log.contains("a2b3"), "{log}");
 }
+
+#[test]
+fn settings_are_read_as_people_write_them() {
+    let env = TestEnv::new();
+    let utf16: Vec<u8> = "\u{feff}qemu = '/büro'\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let file = env.write("node.toml", utf16);
+    let show = |variable: &str, text: &str| {
+        let mut command = env.command(&["config", "show", "--config", &file, "-o", "json"]);
+        CommandResult::of(command.env(variable, text).output().unwrap())
+    };
+    for (variable, text, key, expected) in [
+        ("BLIXARD_QEMU", "", "qemu", r#""/büro""#),
+        ("BLIXARD_P2P_ENABLED", "OFF", "p2p_enabled", "false"),
+        ("BLIXARD_ID", "\"3\"", "id", "3"),
+        ("BLIXARD_LABELS", "zone = my home", "labels", r#"{"zone":"my home"}"#),
+        ("BLIXARD_CACHE_MAX", "200 GiB", "cache.max", r#""200 GiB""#),
+    ] {
+        assert_eq!(setting(&show(variable, text).ends_with(0), key).0.to_string(), expected);
+    }
+    assert!(show("BLIXARD_LABELS", "zone=home disk=ssd").ends_with(2).stderr.contains("commas"));
+}
+
+#[test]
+fn a_tilde_is_the_home_folder_unless_data_is_stored_under_that_name() {
+    let env = TestEnv::new();
+    env.shell("mkdir -p './~/old'");
+    for (data_dir, expected) in [("~/new", "home/new"), ("~/old", "~/old")] {
+        let address = free_address();
+        let mut node = env.command(&["node", "--id", "1", "--hypervisor", "fake", "--bind", &address]);
+        node.args(["--data-dir", data_dir]).env("HOME", env.path("home")).stderr(std::process::Stdio::null());
+        let registry = env.path(expected).join("node-1-registry.json");
+        let node = Node { child: node.spawn().unwrap(), address, registry };
+        eventually(expected, || node.registry.exists().then_some(()));
+    }
+}

@@ -35,6 +35,14 @@ impl TestEnv {
         }
     }
 
+    /// Runs a shell script in the test's folder, and asserts that it succeeds.
+    #[track_caller]
+    pub(crate) fn shell(&self, script: &str) -> CommandResult {
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-exc", script]).current_dir(self.path(""));
+        CommandResult::of(shell.output().unwrap()).ends_with(0)
+    }
+
     /// Writes a raw disk with a boot sector and some content.
     pub(crate) fn disk(&self, name: &str, seed: u8) -> String {
         let mut disk: Vec<u8> = (0..3_u32 << 20).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8 ^ seed).collect();

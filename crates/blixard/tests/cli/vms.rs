@@ -2,6 +2,7 @@
 
 use std::process::Stdio;
 
+use crate::program::session::Session;
 use crate::test_node::{CommandResult, Node, TestEnv, eventually};
 
 fn with_image(env: &TestEnv) -> Node {
@@ -99,4 +100,42 @@ pub(crate) fn catches(pid: nix::unistd::Pid, signal: i32) -> bool {
     let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return false };
     let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).map(str::trim);
     mask.and_then(|mask| u64::from_str_radix(mask, 16).ok()).is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
+#[test]
+fn one_command_changes_several_vms() {
+    let env = TestEnv::new();
+    let _node = with_image(&env);
+    for name in ["a", "b"] {
+        env.run(&["vm", "create", name, "--image", "tiny", "--no-start"]).ends_with(0);
+    }
+    assert_eq!(env.run(&["vm", "start", "a", "b", "-o", "name"]).ends_with(0).stdout, "a\nb\n");
+    let stopped = env.run(&["vm", "stop", "first-typo", "a", "second-typo", "b"]).ends_with(5);
+    assert_eq!(stopped.stdout, "vm a is stopped on node 1\nvm b is stopped on node 1\n");
+    assert!(stopped.stderr.contains("first-typo") && stopped.stderr.contains("second-typo"), "{stopped:?}");
+    env.run(&["vm", "delete", "a", "typo"]).ends_with(5);
+    assert_eq!(env.run(&["vm", "delete", "a", "b", "-o", "name"]).ends_with(0).stdout, "a\nb\n");
+    assert_eq!(env.run(&["vm", "ps", "-o", "name"]).ends_with(0).stdout, "");
+}
+
+#[test]
+fn a_user_at_a_terminal_confirms_the_loss_of_data() {
+    let env = TestEnv::new();
+    let _node = with_image(&env);
+    let answer = |arguments: &[&str], question: &str, keys: &[u8], code| {
+        let mut session = Session::start(&env, arguments);
+        session.sees(question);
+        session.press(keys);
+        session.ends_with(code);
+    };
+    env.run(&["vm", "create", "web", "--image", "tiny", "--disk", "1G"]).ends_with(0);
+    answer(&["vm", "delete", "web"], "disk of web (1 GiB, ", b"\n", 1);
+    assert_eq!(env.run(&["vm", "show", "web", "-o", "json"]).ends_with(0).json()["phase"], "running");
+    answer(&["vm", "delete", "web"], "[y/N]", b"Y\n", 0);
+    env.run(&["vm", "show", "web"]).ends_with(5);
+    let file = env.write("kept", "old");
+    answer(&["image", "export", "tiny", "-o", "kept"], "kept exists", b"no\n", 1);
+    assert_eq!(std::fs::read(&file).unwrap(), b"old");
+    Session::start(&env, &["image", "export", "tiny", "-o", "kept", "--yes"]).ends_with(0);
+    assert_eq!(std::fs::read(&file).unwrap().len(), 3 << 20);
 }

@@ -1,22 +1,16 @@
 //! `blixard vm create`: builds the request from flags and files.
 
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, bail};
-use blixard_core::limits::SEED_BYTES_MAX;
+use anyhow::Context;
 use blixard_core::{ConfigSource, ImageName, NodeId, PublishedPort, RestartPolicy, Seed, Strategy, VmName};
 use blixard_hypervisor::VCPUS_MAX;
 use blixard_node::api::CreateVm;
 use clap::{Args, ValueEnum};
 
-use super::super::output::Output;
+use super::super::output::{self, Output};
 use super::super::values::{self, Label};
-use super::Waiting;
-use crate::failure::Failure;
-
-/// Prefixes of OpenSSH's public keys.
-const PUBLIC_KEY_PREFIXES: [&str; 4] = ["ssh-", "ecdsa-", "sk-ssh-", "sk-ecdsa-"];
+use super::{Waiting, ssh_keys, user_data};
 
 /// Strategy for choosing among suitable nodes.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -63,8 +57,13 @@ pub(in crate::cli) struct Create {
     /// Pass this file to cloud-init in the guest as user data.
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
-    /// Allow ssh logins with this public key, or with the keys in this file. May be repeated.
-    #[arg(long = "ssh-key", value_name = "FILE|KEY")]
+    /// Do not check that cloud-init can read the user data.
+    #[arg(long, requires = "user_data")]
+    no_check: bool,
+    /// Allow ssh logins with this public key, with the keys in this file, or, for `agent`, with those of your
+    /// ssh-agent. May be repeated.
+    // A private key begins with hyphens, and the error about an unknown flag would print it.
+    #[arg(long = "ssh-key", value_name = "FILE|KEY", allow_hyphen_values = true)]
     ssh_keys: Vec<String>,
     /// Write a file in the guest at its first boot, by cloud-init. Its content is the current value of a document's
     /// key. May be repeated.
@@ -94,13 +93,15 @@ impl Create {
     /// # Errors
     /// Fails when a file cannot be read, or its content is invalid for its flag.
     pub(super) fn request(&self) -> anyhow::Result<CreateVm> {
-        let user_data = match &self.user_data {
-            Some(path) => Some(read_text(path, "--user-data")?),
-            None => None,
-        };
+        let user_data = self.user_data.as_deref().map(user_data::read).transpose().context("--user-data")?;
         let mut ssh_keys = Vec::new();
-        for key in &self.ssh_keys {
-            ssh_keys.extend(public_keys(key)?);
+        for value in &self.ssh_keys {
+            ssh_keys.extend(ssh_keys::read(value).context("--ssh-key")?);
+        }
+        if let Some(text) = user_data.as_ref().filter(|_| !self.no_check)
+            && let Some(warning) = user_data::check(text, !ssh_keys.is_empty()).context("--user-data")?
+        {
+            output::note(&format!("warning: {warning}"));
         }
         Ok(CreateVm {
             name: self.name.clone(),
@@ -122,82 +123,5 @@ impl Create {
             lazy: (self.lazy || self.no_lazy).then_some(self.lazy),
             start: !self.no_start,
         })
-    }
-}
-
-/// Reads a text file. Fails if it is larger than the maximum for cloud-init.
-fn read_text(path: &Path, flag: &str) -> anyhow::Result<String> {
-    let read = || -> anyhow::Result<String> {
-        let mut text = String::new();
-        let limit = SEED_BYTES_MAX as u64;
-        std::fs::File::open(path)?.take(limit + 1).read_to_string(&mut text)?;
-        if text.len() > SEED_BYTES_MAX {
-            bail!("it is larger than {} KiB, the maximum for cloud-init", SEED_BYTES_MAX >> 10);
-        }
-        Ok(text)
-    };
-    read().with_context(|| format!("{flag}: read {}", path.display()))
-}
-
-/// Returns the public keys of one `--ssh-key`: the key itself, or those in a file.
-fn public_keys(text: &str) -> anyhow::Result<Vec<String>> {
-    let is_public_key = |line: &str| {
-        let mut words = line.split_whitespace();
-        words.next().is_some_and(|kind| PUBLIC_KEY_PREFIXES.iter().any(|prefix| kind.starts_with(prefix)))
-            && words.next().is_some()
-    };
-    if is_public_key(text) {
-        return Ok(vec![text.trim().to_owned()]);
-    }
-    let content = read_text(Path::new(text), "--ssh-key")?;
-    // A private key must not leave this host, and must not enter the cluster's replicated state.
-    if content.contains("PRIVATE KEY-----") {
-        bail!(Failure::usage(format!("--ssh-key: {text} is a private key: give the public one, {text}.pub")));
-    }
-    let lines = content.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let mut keys = Vec::new();
-    for line in lines {
-        if !is_public_key(line) {
-            bail!(Failure::usage(format!("--ssh-key: {text} contains a line that is not an OpenSSH public key")));
-        }
-        keys.push(line.to_owned());
-    }
-    if keys.is_empty() {
-        bail!(Failure::usage(format!("--ssh-key: {text} contains no key")));
-    }
-    Ok(keys)
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ssh_keys_are_values_or_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = |name: &str, content: &str| {
-            let path = dir.path().join(name);
-            std::fs::write(&path, content).unwrap();
-            path.to_str().unwrap().to_owned()
-        };
-        assert_eq!(public_keys("ssh-ed25519 AAAA me").unwrap(), ["ssh-ed25519 AAAA me"]);
-        let two = file("two.pub", "# mine\nssh-ed25519 AAAA me\n\nsk-ssh-ed25519@openssh.com BBBB\n");
-        assert_eq!(public_keys(&two).unwrap(), ["ssh-ed25519 AAAA me", "sk-ssh-ed25519@openssh.com BBBB"]);
-        let refused = |text: &str| public_keys(text).unwrap_err().to_string();
-        assert!(refused(&file("id", "-----BEGIN OPENSSH PRIVATE KEY-----\n")).contains("private key"));
-        assert!(refused(&file("empty", "\n")).contains("no key"));
-        assert!(refused(&file("other", "hello\n")).contains("not an OpenSSH public key"));
-        assert!(refused("ssh-missing").contains("ssh-missing"));
-    }
-
-    #[test]
-    fn files_over_the_limit_are_rejected() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("user-data");
-        std::fs::write(&path, "x".repeat(SEED_BYTES_MAX)).unwrap();
-        assert_eq!(read_text(&path, "--user-data").unwrap().len(), SEED_BYTES_MAX);
-        std::fs::write(&path, "x".repeat(SEED_BYTES_MAX + 1)).unwrap();
-        assert!(format!("{:#}", read_text(&path, "--user-data").unwrap_err()).contains("64 KiB"));
     }
 }

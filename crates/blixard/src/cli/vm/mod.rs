@@ -7,21 +7,25 @@ mod log_reader;
 mod logs;
 mod retry;
 mod screen;
+mod seed_file;
+mod ssh_keys;
 mod terminal;
 mod text;
+mod user_data;
 mod wait;
 
 use std::time::Duration;
 
 use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
-use blixard_core::{NodeId, VmName};
+use blixard_core::{NodeId, VmId, VmName};
 use blixard_node::api::{Client, ExplainView, StopVm, VmView};
 use clap::{Args, Subcommand};
 
+use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
-use super::output::Output;
+use super::output::{self, Output};
 use super::values;
-use crate::failure::Exit;
+use crate::failure::{Exit, exit_of};
 use wait::{Goal, Limit, Wait};
 
 /// Time to wait for a stopped vm in addition to the guest's own time limit. Killing a guest takes milliseconds; the
@@ -45,7 +49,7 @@ pub(super) enum Verb {
   blixard vm start web --no-wait")]
     Start {
         #[command(flatten)]
-        vm: Named,
+        vms: Names,
         #[command(flatten)]
         waiting: Waiting,
         #[command(flatten)]
@@ -59,7 +63,7 @@ pub(super) enum Verb {
   blixard vm stop web --force")]
     Stop {
         #[command(flatten)]
-        vm: Named,
+        vms: Names,
         #[command(flatten)]
         stopping: Stopping,
         #[command(flatten)]
@@ -79,10 +83,13 @@ pub(super) enum Verb {
     },
     /// Delete a vm with its disk and all its files, whether it runs or not.
     #[command(after_help = "Examples:
-  blixard vm delete web")]
+  blixard vm delete web
+  blixard vm delete web db --yes")]
     Delete {
         #[command(flatten)]
-        vm: Named,
+        vms: Names,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         waiting: Waiting,
         #[command(flatten)]
@@ -92,6 +99,7 @@ pub(super) enum Verb {
     #[command(after_help = "Examples:
   blixard vm status web
   blixard vm status web -o json")]
+    #[command(visible_alias = "show")]
     Status {
         #[command(flatten)]
         vm: Named,
@@ -116,6 +124,7 @@ pub(super) enum Verb {
   blixard vm list
   blixard vm list --stale -o json
   blixard vm list -o name | xargs -n 1 blixard vm stop")]
+    #[command(visible_alias = "ps")]
     List {
         /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
         #[arg(long)]
@@ -144,6 +153,14 @@ pub(super) struct Named {
     /// The name of the vm.
     #[arg(value_name = "NAME")]
     name: VmName,
+}
+
+/// Arguments that name vms.
+#[derive(Debug, Args)]
+pub(super) struct Names {
+    /// The names of one or more vms.
+    #[arg(value_name = "NAME", required = true)]
+    names: Vec<VmName>,
 }
 
 /// Arguments for waiting.
@@ -208,17 +225,17 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
-        Verb::Start { vm, waiting, output } => {
+        Verb::Start { vms, waiting, output } => {
             node.ask(async |client| {
-                let view = client.start_vm(&vm.name).await?;
-                outcome(client, view, waiting.limit(), output).await
+                let start = async |name| Ok(client.start_vm(name).await?);
+                change_all(&vms.names, start, async |view| outcome(client, view, waiting.limit(), output).await).await
             })
             .await
         }
-        Verb::Stop { vm, stopping, output } => {
+        Verb::Stop { vms, stopping, output } => {
             node.ask(async |client| {
-                let view = client.stop_vm(&vm.name, &stopping.request()).await?;
-                outcome(client, view, stopping.limit(), output).await
+                let stop = async |name| Ok(client.stop_vm(name, &stopping.request()).await?);
+                change_all(&vms.names, stop, async |view| outcome(client, view, stopping.limit(), output).await).await
             })
             .await
         }
@@ -229,8 +246,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
-        Verb::Delete { vm, waiting, output } => {
-            node.ask(async |client| delete(client, &vm.name, waiting, output).await).await
+        Verb::Delete { vms, confirmation, waiting, output } => {
+            node.ask(async |client| delete(client, &vms.names, confirmation, waiting, output).await).await
         }
         Verb::Status { vm, output } => {
             node.ask(async |client| output.show(&client.vm(&vm.name).await?, text::status, name_of)).await
@@ -272,10 +289,54 @@ async fn outcome(client: &Client, view: VmView, limit: Option<Limit>, output: Ou
     }
 }
 
-async fn delete(client: &Client, name: &VmName, waiting: Waiting, output: Output) -> anyhow::Result<()> {
-    // Another vm may take the name as soon as this one is deleted. The id distinguishes them.
-    let id = client.vm(name).await?.id;
-    client.delete_vm(name).await?;
+/// Sends a request for each vm, then waits for each result. A failure does not affect the other vms. Returns the last
+/// error, and prints the earlier ones.
+async fn change_all<'a, Vm, Accepted>(
+    vms: &'a [Vm],
+    request: impl AsyncFn(&'a Vm) -> anyhow::Result<Accepted>,
+    wait: impl AsyncFn(Accepted) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut answers = Vec::new();
+    for vm in vms {
+        answers.push(request(vm).await);
+    }
+    let mut last = None;
+    for answer in answers {
+        let Err(error) = async { wait(answer?).await }.await else { continue };
+        // An interruption or a closed output ends the whole command.
+        match exit_of(&error) {
+            Exit::Interrupted => return Err(error),
+            Exit::Success => return Err(last.unwrap_or(error)),
+            _ => last.replace(error).iter().for_each(|earlier| output::report(earlier, None)),
+        }
+    }
+    last.map_or(Ok(()), Err)
+}
+
+/// Deletes vms. Deletes none if a name is unknown.
+async fn delete(
+    client: &Client,
+    names: &[VmName],
+    confirmation: Confirmation,
+    waiting: Waiting,
+    output: Output,
+) -> anyhow::Result<()> {
+    let mut vms = Vec::new();
+    for name in names {
+        vms.push(client.vm(name).await?);
+    }
+    let describe =
+        |vm: &VmView| format!("{} ({}, {} old)", vm.name, output::mebibytes(vm.disk_mib), output::age(vm.created_at));
+    let disks: Vec<String> = vms.iter().filter(|vm| vm.disk_mib > 0).map(describe).collect();
+    if !disks.is_empty() {
+        confirmation.ask(&format!("This erases the disk of {}. Delete?", disks.join(", "))).await?;
+    }
+    let request = async |vm: &VmView| Ok(client.delete_vm(&vm.name).await.map(|_| (vm.name.clone(), vm.id))?);
+    change_all(&vms, request, async |(name, id)| deleted(client, &name, id, waiting, output).await).await
+}
+
+/// Waits until a vm is gone. Another vm may take its name at once, so the id distinguishes them.
+async fn deleted(client: &Client, name: &VmName, id: VmId, waiting: Waiting, output: Output) -> anyhow::Result<()> {
     let Some(limit) = waiting.limit() else {
         let answer = serde_json::json!({ "deleting": name });
         return output.show(&answer, |_| format!("vm {name} is being deleted\n"), |_| vec![name]);

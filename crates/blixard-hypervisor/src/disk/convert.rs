@@ -1,0 +1,88 @@
+//! Converts disks of other hypervisors to qcow2, with `qemu-img`.
+//!
+//! A disk can name other files, which `qemu-img` would copy into the result. So the header is checked here first, and
+//! the tool never guesses a format or opens a backing file.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::kind::{Kind, SECTOR_BYTES, VHD_MARK};
+use super::qcow2::Flaw;
+use super::scratch::{Scratch, damaged};
+use crate::process::Converter;
+
+/// Time between two checks of the progress.
+const POLL: Duration = Duration::from_millis(20);
+const STEP: &str = "converting to qcow2";
+/// Offset of the last byte of a VHD's type, and its values.
+const VHD_TYPE_AT: usize = 63;
+const VHD_FIXED: u8 = 2;
+const VHD_DYNAMIC: u8 = 3;
+
+/// Returns the options with which `qemu-img` reads a disk, or `None` when the disk is not converted. A raw disk is
+/// converted only if it was unpacked: most of such a disk is zeros, which need not be sent.
+pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked: bool) -> Result<Option<Value>, Flaw> {
+    let bytes = file.metadata()?.len();
+    let Some(before_last) = bytes.checked_sub(SECTOR_BYTES) else { return Ok(None) };
+    let mut last = [0; SECTOR_BYTES as usize];
+    file.read_exact_at(&mut last, before_last)?;
+    let vhd_type = last.starts_with(VHD_MARK).then_some(last[VHD_TYPE_AT]);
+    let number = |at: usize| head[at..at + 4].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
+    let has = |text: &str| head.windows(text.len()).any(|window| window.eq_ignore_ascii_case(text.as_bytes()));
+    let needs_others = || {
+        let advice = "make one file of them with `qemu-img convert -O qcow2`";
+        Flaw::Refused(format!("it is a snapshot or a part of a disk, and needs other files; {advice}"))
+    };
+    Ok(Some(match kind {
+        Some(Kind::Raw) if vhd_type == Some(VHD_FIXED) => json!({ "driver": "raw", "size": before_last }),
+        Some(Kind::Raw) if is_unpacked && bytes.is_multiple_of(SECTOR_BYTES) => json!({ "driver": "raw" }),
+        Some(Kind::Vhd) if vhd_type.is_none() => return Err(damaged("its last sector is missing")),
+        Some(Kind::Vhd) if head[VHD_TYPE_AT] != VHD_DYNAMIC => return Err(needs_others()),
+        // The size that follows from the geometry can be smaller, which would cut off the end of the disk.
+        Some(Kind::Vhd) => json!({ "driver": "vpc", "force_size_calc": "current_size" }),
+        Some(Kind::Vhdx) => json!({ "driver": "vhdx" }),
+        // Start of the blocks, their size and their number. The tool would read missing blocks as zeros.
+        Some(Kind::Vdi) if number(344) + number(376) * number(388) > bytes => {
+            return Err(damaged("blocks are missing"));
+        }
+        Some(Kind::Vdi) => json!({ "driver": "vdi" }),
+        Some(Kind::Vmdk) => {
+            // Without a capacity in the header, the tool would open the files that the descriptor lists.
+            let has_capacity = number(12) != 0 || number(16) != 0;
+            let is_one_file = has("\"monolithicSparse\"") || has("\"streamOptimized\"");
+            if !has_capacity || !is_one_file || has("parentFileNameHint") {
+                return Err(needs_others());
+            }
+            json!({ "driver": "vmdk", "backing": null })
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// Converts a disk that `qemu-img` reads with these options.
+pub(super) fn to_qcow2(mut disk: File, mut options: Value, scratch: &Scratch) -> Result<File, Flaw> {
+    if Converter::changes_user() && disk.metadata()?.mode() & 0o004 == 0 {
+        // The tool opens its input again, and its user may not read this file.
+        disk = scratch.copy("copying", disk)?;
+    }
+    options["file"] = json!({ "driver": "file", "filename": "/proc/self/fd/0" });
+    let source = format!("json:{options}");
+    let run = |arguments: &[&str]| {
+        let output = scratch.file()?;
+        let mut tool = Converter::start("qemu-img", arguments, disk.try_clone()?, output.try_clone()?.into())?;
+        while tool.is_running()? {
+            scratch.advance(STEP, output.metadata()?.len())?;
+            std::thread::sleep(POLL);
+        }
+        tool.finish()?.map_err(|reason| damaged(reason.replace(&source, "the disk")))?;
+        Ok(output)
+    };
+    if options["driver"] == "vmdk" {
+        // The conversion would read missing grains as zeros.
+        run(&["check", &source])?;
+    }
+    run(&["convert", "-q", "-O", "qcow2", &source, "/proc/self/fd/1"])
+}

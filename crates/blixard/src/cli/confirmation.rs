@@ -1,0 +1,33 @@
+//! Asks before a command destroys data. Only a user at a terminal is asked.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::{Context, bail};
+use clap::Args;
+
+use super::output;
+use crate::failure::{Exit, Failure};
+
+/// Flag that skips the question.
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct Confirmation {
+    /// Do not ask for confirmation. The command never asks when its input or output is redirected.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Confirmation {
+    /// Fails when the user is asked and does not agree.
+    pub(super) async fn ask(self, question: &str) -> anyhow::Result<()> {
+        if self.yes || !(io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()) {
+            return Ok(());
+        }
+        output::note(&format!("{} [y/N]", output::clean(question)));
+        let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
+        let answer = answer.context("read the answer")?.unwrap_or_default();
+        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+            bail!(Failure::new(Exit::Failure, "cancelled: nothing was changed"));
+        }
+        Ok(())
+    }
+}
