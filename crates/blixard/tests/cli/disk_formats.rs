@@ -31,10 +31,12 @@ fn with_files() -> TestEnv {
     env
 }
 
-fn import(env: &TestEnv, script: &str) -> CommandResult {
-    println!("{script}");
+/// Imports the file that a script makes, asserts the exit code, and returns the messages.
+fn import(env: &TestEnv, script: &str, code: i32) -> String {
     env.shell(&format!("rm -f in; {script}"));
-    env.run(&["image", "import", "--name", "x", "in"])
+    let ran = env.run(&["image", "import", "--name", "x", "in"]);
+    assert_eq!(ran.code, code, "{script}: {ran:?}");
+    ran.stderr
 }
 
 #[test]
@@ -42,9 +44,9 @@ fn the_guest_gets_the_same_disk_from_every_format() {
     let env = with_files();
     let _node = env.node();
     for script in FORMATS.into_iter().chain([FIXED_VHD]) {
-        import(&env, script).ends_with(0);
+        import(&env, script, 0);
         env.run(&["image", "export", "x", "-o", "out"]).ends_with(0);
-        env.shell("qemu-img convert -f qcow2 -O raw out out.raw; cmp d.raw out.raw");
+        env.shell(&format!(": '{script}'; qemu-img convert -f qcow2 -O raw out out.raw; cmp d.raw out.raw"));
         env.run(&["image", "delete", "x"]).ends_with(0);
     }
 }
@@ -54,8 +56,8 @@ fn truncated_files_are_refused_before_a_node_is_contacted() {
     let env = with_files();
     for script in FORMATS {
         let cut = format!("{script}; truncate -s $(( $(stat -c %s in) * 3 / 4 / 512 * 512 )) in");
-        let refused = import(&env, &cut).ends_with(6);
-        assert!(refused.stderr.contains("damaged or incomplete"), "{refused:?}");
+        let refused = import(&env, &cut, 6);
+        assert!(refused.contains("damaged or incomplete"), "{script}: {refused}");
     }
 }
 
@@ -71,8 +73,8 @@ fn files_without_exactly_one_whole_disk_are_refused() {
         (&format!("{vmdk} -o subformat=twoGbMaxExtentSparse p.vmdk; mv p-s001.vmdk in"), "needs other files"),
         (&format!("{vmdk} in; dd if=/dev/zero of=in bs=1 seek=12 count=8 conv=notrunc"), "needs other files"),
     ] {
-        let refused = import(&env, script).ends_with(6);
-        assert!(refused.stderr.contains(reason), "{refused:?}");
+        let refused = import(&env, script, 6);
+        assert!(refused.contains(reason), "{script}: {refused}");
     }
 }
 
