@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_secs(8);
 /// Number of target round trips at the start of a period in which the queue drains.
 const DRAIN_ROUNDS: u32 = 3;
+/// Longest time for that. Without a limit, a path with a delay of seconds would always drain.
+const DRAIN_MAX: Duration = Duration::from_secs(2);
 /// Divisor of the bytes in flight during that time.
 const DRAIN_DIVISOR: u64 = 4;
 /// Smallest allowed queueing delay. Shorter delays also come from busy processors and radio links.
@@ -83,7 +85,7 @@ impl QueueLimit {
         self.shortest[0] = self.shortest[0].min(round_trip);
         let base = self.shortest[0].min(self.shortest[1]);
         let target = base + (base / 2).max(DELAY_MIN);
-        self.is_draining = offset_ms < (target * DRAIN_ROUNDS).as_millis();
+        self.is_draining = offset_ms < (target * DRAIN_ROUNDS).min(DRAIN_MAX).as_millis();
         self.round.shortest = self.round.shortest.min(round_trip);
         self.round.bytes += bytes;
         if sent < self.round.start {
@@ -156,5 +158,8 @@ mod tests {
     fn a_lasting_delay_from_other_traffic_does_not_starve_a_sender() {
         let (delivered, _) = simulate(1, 200);
         assert!(delivered[0] > 54_000, "{delivered:?}");
+        // The sender's own window allows 11,700 packets.
+        let (delivered, _) = simulate(1, 2000);
+        assert!(delivered[0] > 5000, "{delivered:?}");
     }
 }
