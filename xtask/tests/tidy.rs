@@ -153,15 +153,15 @@ fn super_is_resolved_relative_to_its_module() {
     assert_found("crates/blixard-node/src/agent/log.rs", &text, "modules", &[1, 4, 6]);
     // In agent/mod.rs, `super` is the root.
     assert_found("crates/blixard-node/src/agent/mod.rs", "//! Acts.\nuse super::api::Api;\n", "modules", &[2]);
-    assert_found("crates/blixard-node/src/user.rs", "use super::transfers::Transfers;\n", "modules", &[1]);
+    assert_found("crates/blixard-node/src/doctor.rs", "use super::transfers::Transfers;\n", "modules", &[1]);
 }
 
 #[test]
 fn paths_name_the_modules_they_use() {
-    assert_found("crates/blixard-node/src/user.rs", "use crate::*;\nuse crate::Node;\n", "modules", &[1, 2]);
-    assert_found("crates/blixard-node/src/user.rs", "use crate::node::Node;\n", "modules", &[1]);
+    assert_found("crates/blixard-node/src/doctor.rs", "use crate::*;\nuse crate::Node;\n", "modules", &[1, 2]);
+    assert_found("crates/blixard-node/src/doctor.rs", "use crate::node::Node;\n", "modules", &[1]);
     assert_found("crates/blixard-node/src/shed/mod.rs", "//! A shed.\n", "modules", &[0]);
-    assert_found("crates/blixard-node/src/config.rs", "use crate::user::Ticket;\n", "modules", &[1]);
+    assert_found("crates/blixard-node/src/config.rs", "use crate::shares::Ticket;\n", "modules", &[1]);
 }
 
 #[test]

@@ -70,7 +70,7 @@ pub use demand::{PartialBlob, PriorityGuard};
 pub use fetch_error::FetchError;
 pub use holders::{CatalogSecret, Holder, SourceFault};
 pub use import::{ImportError, ImportedBlob};
-pub use limits::{BYTES_PER_S_MIN, Direction, Limits, Rates};
+pub use limits::{Direction, Limits, Rates};
 pub use progress::Progress;
 pub use score::{PeerScore, SCORE_MAX};
 pub use space::{NoRoom, NoSpace, Usage};

@@ -7,7 +7,6 @@
 
 mod applied;
 mod environment;
-mod error;
 mod failure_detector;
 mod fence;
 mod files;
@@ -38,7 +37,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
-use blixard_core::{Command, EndpointId, NodeId, Outcome, State, VmId};
+use blixard_core::limits::CONSENSUS_TIMEOUT_S;
+use blixard_core::{Command, ConsensusError, EndpointId, NodeId, Outcome, State, VmId};
 use blixard_runtime::metrics::{Metrics, observe, outcome};
 use blixard_runtime::trace::{self, TraceContext};
 use blixard_transport::{Handler, Transport};
@@ -54,8 +54,6 @@ pub use applied::AppliedWatch;
 pub use environment::{
     Answer, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta, StoredMembership, Vote,
 };
-pub use error::ConsensusError;
-use error::of_read;
 use fence::Fence;
 pub use files::prepare;
 use files::{LOG_FILE, STATE_FILE, storage_error};
@@ -71,12 +69,12 @@ use partial::Partial;
 pub use real::Real;
 pub use recovery::rewrite;
 pub use settings::{RaftConfig, settings};
-pub use view::{GroupView, Role};
+pub use view::GroupView;
 pub use wire::reread_requests;
 use wire::{Forwarded, Request};
 
 /// Time limit for a proposal or a linearizable read, including the search for a leader.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(CONSENSUS_TIMEOUT_S);
 /// Wait before a request is sent again when no leader is known or reachable.
 const RETRY_WAIT: Duration = Duration::from_millis(50);
 
@@ -295,7 +293,7 @@ impl<E: Environment> Raft<E> {
     /// When no leader answers in time.
     pub async fn barrier(&self) -> Result<(), ConsensusError> {
         let answer = self.with_leader(&Request::ReadIndex, || server::read_index_locally(&self.raft)).await;
-        let index = answer.map_err(of_read)?;
+        let index = answer.map_err(ConsensusError::of_read)?;
         self.caught_up(index).await.map_err(|reason| ConsensusError::NoLeader { reason })
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{EndpointId, Generation, NodeId, RoundTrips, elections};
+use blixard_core::{EndpointId, Generation, NodeId, Role, RoundTrips, elections};
 use blixard_runtime::metrics::Metrics;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
@@ -20,18 +20,6 @@ use super::{ANSWER_TIMEOUT, network};
 
 /// Time limit for a live process to answer. It is connected, or was a moment ago.
 const PROCESS_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Role of a node in the Raft group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, schemars::JsonSchema, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Leads the group and makes the cluster's decisions.
-    Leader,
-    /// Votes in elections and on log entries.
-    Voter,
-    /// Holds a replica and does not vote.
-    Learner,
-}
 
 /// The Raft group as this node knows it now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

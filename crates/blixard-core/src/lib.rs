@@ -14,6 +14,7 @@ mod cache;
 mod check;
 pub mod chunks;
 mod command;
+mod consensus_error;
 mod copies;
 mod document;
 mod fit;
@@ -44,6 +45,7 @@ pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
+pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
@@ -60,7 +62,7 @@ pub use ids::{
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
-pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, STEADY_AFTER_MS};
+pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
 pub use names::NameError;
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;

@@ -66,8 +66,15 @@ pub const WORD_CHARS_MAX: usize = 63;
 
 /// Published ports of one vm.
 pub const PUBLISH_MAX: usize = 64;
-/// Virtual processors of one vm. QEMU's machine types support at most 255 to 1024.
+/// Virtual processors of one vm in the state.
 pub const VCPUS_MAX: u32 = 512;
+/// Virtual processors that a request may ask for. No driver runs more.
+pub const NEW_VCPUS_MAX: u32 = 240;
+/// Lowest rate limit of transfers, in bytes per second. Below it, a slow source could not be distinguished from a
+/// stalled one.
+pub const BYTES_PER_S_MIN: u64 = 128 << 10;
+/// Time for a proposal or a linearizable read in seconds, including the search for a leader.
+pub const CONSENSUS_TIMEOUT_S: u64 = 10;
 /// Least memory of a vm, in MiB. No guest boots with less.
 pub const MEMORY_MIB_MIN: u64 = 16;
 /// Most memory of a vm, in MiB: 64 TiB. This is beyond any host, and small enough that sums over all vms cannot

@@ -30,6 +30,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use crate::{Node, NodeId, State};
 
 /// Silence of a voter, in milliseconds, after which a healthy learner replaces it. A host reboots in about this time,
@@ -40,6 +42,18 @@ pub const LOST_AFTER_MS: u64 = 30_000;
 pub const HEALTHY_WITHIN_MS: u64 = 3_000;
 /// Time for which all voters and the candidate must have answered before a vote moves to another zone, in milliseconds.
 pub const STEADY_AFTER_MS: u64 = 30_000;
+
+/// Role of a node in the Raft group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, schemars::JsonSchema, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Leads the group and makes the cluster's decisions.
+    Leader,
+    /// Votes in elections and on log entries.
+    Voter,
+    /// Holds a replica and does not vote.
+    Learner,
+}
 
 /// Raft's membership as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,10 +15,10 @@ use std::time::Duration;
 use anyhow::Result;
 use blixard_core::NodeId;
 use blixard_node::Node;
-use blixard_node::api::{AddImage, Client, ImageSource, PeerBytesView, SetLimits};
+use blixard_api::{AddImage, Client, ImageSource, PeerBytesView, SetLimits};
 use blixard_node::config::{HypervisorKind, Layers, NodeConfig};
 use blixard_node::transport::Registry;
-use blixard_node::user::UserState;
+use blixard_api::user::UserState;
 use bytes::Bytes;
 
 #[tokio::main]

@@ -26,8 +26,8 @@ pub use cache::{CacheConfig, CacheMax};
 pub use relay::{RelayConfig, RelayMode};
 use text::{Kind, expand_home, parse};
 
-/// Offset of the HTTP port from the UDP port of `bind`.
-pub const HTTP_PORT_OFFSET: u16 = 1000;
+pub use blixard_api::bootstrap::HTTP_PORT_OFFSET;
+
 /// Limit on the length of a configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::api::bootstrap::Bootstrap;
+use blixard_api::bootstrap::Bootstrap;
 use crate::api::join::{JoinReply, JoinRequest};
 use crate::api::server::extract;
 use crate::api::{

@@ -17,10 +17,9 @@ mod lazy;
 mod node;
 pub mod shares;
 mod transfers;
-pub mod user;
 
 pub use api::join::JoinRefusal;
-pub use blixard_consensus::Role;
+pub use blixard_api::{Role, user};
 pub use blixard_runtime::damage::Damage;
 pub use blixard_runtime::secret::without_tickets;
 pub use blixard_runtime::text::decode_text;

@@ -33,7 +33,7 @@ use crate::api::server::HostChecks;
 use crate::config::{HypervisorKind, NodeConfig};
 use crate::http::{self, Stage};
 use crate::transfers::Transfers;
-use crate::user::UserState;
+use blixard_api::user::UserState;
 use blixard_runtime::damage::Damage;
 use blixard_transport::{KEY_LOST, Registry, Ticket, load_or_create_key};
 use claim::Claim;

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use blixard_node::Damage;
-use blixard_node::api::{ClientError, FaultKind};
-use blixard_node::user::UserState;
+use blixard_api::{ClientError, FaultKind};
+use blixard_api::user::UserState;
 
 /// Exit codes and their meanings. The program's help prints this table, and scripts may rely on it.
 pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
@@ -165,7 +165,7 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
 mod tests {
     use anyhow::Context;
     use blixard_core::EndpointId;
-    use blixard_node::api::Fault;
+    use blixard_api::Fault;
 
     use super::*;
 

@@ -13,6 +13,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-transport", &["blixard-core", "blixard-runtime"]),
     ("blixard-consensus", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-blobs", &["blixard-core", "blixard-runtime", "blixard-transport"]),
+    ("blixard-api", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-simulator", &["blixard-core", "blixard-runtime", "blixard-consensus"]),
     (
         "blixard-node",
@@ -23,9 +24,10 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-transport",
             "blixard-consensus",
             "blixard-blobs",
+            "blixard-api",
         ],
     ),
-    ("blixard", &["blixard-core", "blixard-hypervisor", "blixard-node", "blixard-lab"]),
+    ("blixard", &["blixard-core", "blixard-hypervisor", "blixard-api", "blixard-node", "blixard-lab"]),
     // Tests that need the decoders of several crates.
     ("fuzz", &["blixard-core", "blixard-hypervisor", "blixard-node"]),
     // Simulated networks for tests and benchmarks.

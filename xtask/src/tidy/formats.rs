@@ -13,8 +13,8 @@ const RECORD: &str = "xtask/formats.toml";
 /// Code whose types may gain fields at any time. `crates/blixard/tests/released.rs` checks that they lose none.
 const EXEMPT: &[&str] = &[
     "crates/blixard/",
+    "crates/blixard-api/src/views",
     "crates/blixard-node/src/api/server/",
-    "crates/blixard-node/src/api/views",
     "crates/blixard-node/src/config",
 ];
 

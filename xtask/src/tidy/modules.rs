@@ -18,8 +18,6 @@ const MODULES: &[(&str, &[&str])] = &[
     ("api", &["documents", "transfers", "shares", "agent", "catalogs", "doctor"]),
     ("http", &["api"]),
     ("config", &[]),
-    // A user's own keys and tickets, for clients as well as for nodes.
-    ("user", &[]),
     // Decoders of bytes from outside, for tests.
     ("decoders", &["api", "catalogs", "documents", "lazy", "shares", "config"]),
 ];

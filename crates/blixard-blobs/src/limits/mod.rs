@@ -19,8 +19,6 @@ use fair_queue::FairQueue;
 
 use blixard_runtime::metrics::PeerBytes;
 
-/// Lowest limit in bytes per second. Below it, a slow source could not be distinguished from a stalled one.
-pub const BYTES_PER_S_MIN: u64 = 128 << 10;
 /// Requests per second under a limit: each is as long as the limit allows in this part of a second. That is so short
 /// that requests under way hardly matter when the limit changes, and so long that round trips hardly matter either.
 const REQUESTS_PER_S: u64 = 16;
@@ -187,6 +185,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use blixard_core::limits::BYTES_PER_S_MIN;
 
     const PEER: EndpointId = EndpointId([1; 32]);
 

@@ -9,7 +9,8 @@ use iroh_blobs::Hash;
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt, GetRequest, Request};
 
 use super::*;
-use crate::{BYTES_PER_S_MIN, Direction, Rates};
+use crate::{Direction, Rates};
+use blixard_core::limits::BYTES_PER_S_MIN;
 
 const MIB: u64 = 1 << 20;
 const STREAMS: u64 = 64;

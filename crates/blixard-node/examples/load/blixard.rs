@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::Context;
 use blixard_core::TokenId;
-use blixard_node::api::{Client, CreateToken};
+use blixard_api::{Client, CreateToken};
 use blixard_node::transport::Registry;
-use blixard_node::user::UserState;
+use blixard_api::user::UserState;
 
 /// A connection to one node.
 #[derive(Clone)]

@@ -28,16 +28,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::{
-    Actor, Ages, Change, Command, ImageId, LocalImage, LocalVmState, Manifest, NodeId, Note, Order, UnixMs, VmId,
-};
+use blixard_core::{Actor, Ages, Change, Command, ImageId, LocalImage, LocalVmState, Manifest, NodeId, Note, Order, UnixMs, VmId, ConsensusError};
 use blixard_hypervisor::{ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm};
 use tokio::sync::Notify;
 
 use crate::lazy::LazyDisks;
 use crate::transfers::{TransferStatus, Transfers};
 use blixard_blobs::{Holder, Images};
-use blixard_consensus::{ConsensusError, Raft};
+use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::{AGENT_LOOP, Metrics};
 pub(crate) use cache::{CachedImage, FreeSpaceError};

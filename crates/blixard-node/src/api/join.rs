@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use blixard_core::{Actor, Change, ClusterId, Command, EndpointId, Generation, Node, NodeId, Rejection};
+use blixard_core::{Actor, Change, ClusterId, Command, EndpointId, Generation, Node, NodeId, Rejection, Role};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use crate::doctor::KeyConflict;
-use blixard_consensus::{Raft, Role};
+use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
 use blixard_transport::{Connection, PeerAddress, Protocol, TicketSecret, Transport, address_of_peer};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
-use blixard_core::{NodeId, State, VmPhase, elections};
+use blixard_core::{NodeId, State, VmPhase, elections, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -13,7 +13,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::Sources;
 use super::process::Process;
-use blixard_consensus::{GroupView, Role};
+use blixard_consensus::GroupView;
 use blixard_runtime::metrics::{Labels, PREFIX};
 use blixard_transport::{PathKind, Traffic};
 

@@ -27,7 +27,7 @@ use super::signals::Signals;
 use crate::api::join::{self, JoinAnswer, JoinRefusal, JoinRequest, Member};
 use crate::api::server::tokens;
 use crate::config::NodeConfig;
-use crate::user::UserState;
+use blixard_api::user::UserState;
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_transport::{PeerAddress, Ticket, Transport, load_or_create_key};

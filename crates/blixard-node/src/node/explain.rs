@@ -14,7 +14,7 @@ use super::enter::{self, MEMBERS_FILE};
 use super::join_targets::{self, JoinTarget, SourceResult};
 use crate::api::join::{self, JoinAnswer, JoinRefusal, JoinRequest, Member};
 use crate::config::{NodeConfig, RelayMode};
-use crate::user::UserState;
+use blixard_api::user::UserState;
 use blixard_transport::{Protocol, SecretKey, Ticket, Transport, TransportConfig};
 
 /// Time limit for looking up one key. A real node would already connect in the meantime.

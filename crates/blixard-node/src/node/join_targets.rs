@@ -5,9 +5,9 @@ use anyhow::Context;
 use blixard_core::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::api::Target;
+use blixard_api::Target;
 use crate::config::NodeConfig;
-use crate::user::UserState;
+use blixard_api::user::UserState;
 use blixard_transport::{PeerAddress, Ticket, TicketSecret, Transport};
 
 /// Node that can be asked for admission.

@@ -18,7 +18,7 @@ use super::hellos::Hellos;
 use super::leave::leave;
 use super::signals::Signals;
 use crate::agent::Agent;
-use crate::api::bootstrap::Bootstrap;
+use blixard_api::bootstrap::Bootstrap;
 use crate::api::join::{self, Member};
 use crate::documents::{DocumentPeers, Documents};
 use crate::http::Stage;
@@ -332,7 +332,8 @@ pub(super) mod tests {
     use super::*;
     use crate::agent::tests::agent;
     use blixard_blobs::testing::TestNode;
-    use blixard_consensus::{ConsensusError, testing};
+    use blixard_consensus::testing;
+    use blixard_core::ConsensusError;
     use blixard_transport::SecretKey;
 
     pub(crate) fn record(id: NodeId, endpoint: EndpointId) -> NodeRecord {

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
-use blixard_node::api::{AuditView, Client};
+use blixard_api::{AuditView, Client};
 use clap::Args;
 use futures::{StreamExt, pin_mut};
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use blixard_core::NodeId;
-use blixard_node::api::Target;
+use blixard_api::Target;
 use blixard_node::config::{HypervisorKind, Layers, NodeConfig, Redacted};
 use blixard_node::transport::Ticket;
 use blixard_node::without_tickets;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use blixard_node::api::{Client, Target, bootstrap};
+use blixard_api::{Client, Target, bootstrap};
 use blixard_node::transport::{PeerAddress, Registry};
-use blixard_node::user::UserState;
+use blixard_api::user::UserState;
 use clap::Args;
 use futures::StreamExt;
 use futures::future::join_all;

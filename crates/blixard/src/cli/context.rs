@@ -3,7 +3,7 @@
 pub(in crate::cli) mod file;
 
 use anyhow::{Context as _, bail};
-use blixard_node::api::Target;
+use blixard_api::Target;
 use blixard_node::transport::Ticket;
 use blixard_node::without_tickets;
 use clap::Subcommand;

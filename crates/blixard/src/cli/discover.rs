@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blixard_node::config::NodeConfig;
 use blixard_node::transport::{Neighbour, look_around};
-use blixard_node::user::UserState;
+use blixard_api::user::UserState;
 use blixard_node::{JoinPlan, explain_join, without_tickets};
 use clap::Subcommand;
 

@@ -2,8 +2,7 @@
 
 use anyhow::bail;
 use blixard_core::NodeId;
-use blixard_node::Role;
-use blixard_node::api::Client;
+use blixard_api::{Role, Client};
 use blixard_node::transport::{Domain, PeerAddress, dns_record};
 use serde::Serialize;
 
@@ -29,7 +28,7 @@ struct Record {
 pub(super) async fn print_records(client: &Client, domain: &Domain, output: Output) -> anyhow::Result<()> {
     let cluster = client.cluster(false).await?;
     let voters = cluster.nodes.into_iter().filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)));
-    let record = |node: blixard_node::api::NodeView| {
+    let record = |node: blixard_api::NodeView| {
         let peer = PeerAddress { endpoint: node.endpoint_id, addresses: node.addresses, relay_url: node.relay_url };
         let value = dns_record(cluster.cluster_id, peer);
         Record { name: domain.record_name(), kind: "TXT", ttl_s: TTL_S, value, node: node.id }

@@ -8,9 +8,9 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use blixard_core::NodeId;
-use blixard_node::api::{Client, ClientError, FaultKind};
+use blixard_api::{Client, ClientError, FaultKind};
 use blixard_node::doctor::{Checkup, Finding, Severity, check_host};
-use blixard_node::user::UserState;
+use blixard_api::user::UserState;
 use clap::Args;
 use futures::future::join_all;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use blixard_core::{NodeId, VmName};
-use blixard_node::api::{Client, ClientError, EventFilter, EventView};
+use blixard_api::{Client, ClientError, EventFilter, EventView};
 use clap::Args;
 use futures::{StreamExt, pin_mut};
 

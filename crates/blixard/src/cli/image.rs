@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blixard_core::{BlobHash, DiskFormat, DiskPart, ImageKind, ImageName, Manifest, NodeId, Part};
-use blixard_node::api::{AddImage, BlobView, Client, ComparedView, ImageSource, ImageView};
+use blixard_api::{AddImage, BlobView, Client, ComparedView, ImageSource, ImageView};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! `blixard node`: runs a node in this process until a signal stops it.
 
 use anyhow::{Context, anyhow};
-use blixard_node::user::UserState;
+use blixard_api::user::UserState;
 use blixard_node::{Ended, Node, StartError};
 use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -3,7 +3,7 @@
 mod reach;
 
 use blixard_core::NodeId;
-use blixard_node::api::{PathKind, PeerView};
+use blixard_api::{PathKind, PeerView};
 use clap::Subcommand;
 
 use super::connect::NodeAddress;

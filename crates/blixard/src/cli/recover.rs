@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use blixard_core::NodeId;
-use blixard_node::api::{Client, ClientError, RecoveryView};
+use blixard_api::{Client, ClientError, RecoveryView};
 use clap::Args;
 
 use super::output::{self, Output, Table};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use blixard_core::{Part, ShareId};
-use blixard_node::api::{Client, CreateShare, NodeSharesView, ShareState};
+use blixard_api::{Client, CreateShare, NodeSharesView, ShareState};
 use blixard_node::shares::{PackError, Packed};
 use bytes::Bytes;
 use clap::Args;

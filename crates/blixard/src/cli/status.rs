@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_node::Role;
-use blixard_node::api::{Client, ClusterView, NodeState, NodeView};
+use blixard_api::{Role, Client, ClusterView, NodeState, NodeView};
 use serde::Serialize;
 
 use super::level::LevelStatus;
@@ -276,7 +275,7 @@ pub(super) mod tests {
     }
 
     fn text(view: &ClusterView, all: bool) -> String {
-        super::text(view, &LevelStatus::new(blixard_node::api::LevelView { level: 1 }, view), all)
+        super::text(view, &LevelStatus::new(blixard_api::LevelView { level: 1 }, view), all)
     }
 
     /// Returns the first column of the table of nodes.

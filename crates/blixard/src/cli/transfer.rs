@@ -5,7 +5,7 @@ mod text;
 use std::time::{Duration, Instant};
 
 use blixard_core::{ImageName, NodeId};
-use blixard_node::api::{Client, LimitsView, NodeTransfersView, QueuedState, QueuedView, SetLimits, TransferOrder};
+use blixard_api::{Client, LimitsView, NodeTransfersView, QueuedState, QueuedView, SetLimits, TransferOrder};
 use clap::{Args, Subcommand};
 
 use super::connect::NodeAddress;
@@ -204,7 +204,7 @@ fn limits_text(view: &LimitsView) -> String {
 #[cfg(test)]
 mod tests {
     use blixard_core::EndpointId;
-    use blixard_node::api::{PeerLimitsView, TransferStatsView};
+    use blixard_api::{PeerLimitsView, TransferStatsView};
 
     use super::text::tests::queued;
     use super::*;

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use blixard_core::{NodeId, Release, VmName, VmPhase};
-use blixard_node::Role;
-use blixard_node::api::{Client, ClusterView, ImageView, NodeState, NodeView, VmView};
+use blixard_api::{Role, Client, ClusterView, ImageView, NodeState, NodeView, VmView};
 use serde::Serialize;
 
 use super::level::LevelStatus;

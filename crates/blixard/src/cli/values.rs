@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use blixard_core::{NodeId, RestartPolicy};
-use blixard_node::api::Target;
+use blixard_api::Target;
 use blixard_node::transport::{Domain, Ticket};
 
 /// Word for "no limit", for all limits that can be removed.

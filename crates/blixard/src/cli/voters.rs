@@ -1,8 +1,7 @@
 //! Output of `blixard cluster voters`: the voters, then the failures that the cluster survives.
 
 use blixard_core::Resources;
-use blixard_node::Role;
-use blixard_node::api::{ClusterView, NodeView};
+use blixard_api::{Role, ClusterView, NodeView};
 
 use super::output::Table;
 use super::status;

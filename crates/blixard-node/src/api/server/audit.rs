@@ -9,8 +9,7 @@ use tokio::sync::mpsc;
 
 use super::vms::{CHUNKS_WAITING_MAX, streamed};
 use super::{Freshness, Json, Query, Server};
-use crate::api::fault::Fault;
-use crate::api::views::AuditView;
+use blixard_api::{Fault, AuditView};
 
 /// Selects entries of the audit trail.
 #[derive(Debug, Clone, Copy, schemars::JsonSchema, Deserialize)]

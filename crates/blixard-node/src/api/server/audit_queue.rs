@@ -4,11 +4,11 @@
 //! the node acts first. It records the actions as soon as there is a leader, in the order in which they happened. If
 //! the node dies before that, the audit trail lacks the waiting entries. The node's own log output still has them.
 
-use blixard_core::{Actor, AuditOperation, Change, Command, ContentHash, EndpointId, ImageId, RequestId, RequestKey};
+use blixard_core::{Actor, AuditOperation, Change, Command, ContentHash, EndpointId, ImageId, RequestId, RequestKey, ConsensusError};
 use tokio::sync::mpsc;
 
 use super::Server;
-use blixard_consensus::{ConsensusError, Raft};
+use blixard_consensus::Raft;
 use blixard_runtime::clock;
 
 /// Most actions that wait to be recorded: hours of manual work without a leader.

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Number, Value};
 
 use super::{BODY_BYTES_MAX, RequestContext};
-use crate::api::fault::Fault;
+use blixard_api::Fault;
 
 /// Reads the body of a request to its end, within the limit for JSON.
 pub(super) async fn read_whole(request: Request) -> Result<(Parts, Bytes), Fault> {
@@ -84,7 +84,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::views::{CreateToken, CreateVm, StopVm};
+    use blixard_api::{CreateToken, CreateVm, StopVm};
     use blixard_transport::http::Caller;
 
     async fn read<T: DeserializeOwned + Serialize>(body: &str) -> Result<Value, Fault> {

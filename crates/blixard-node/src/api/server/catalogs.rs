@@ -4,8 +4,7 @@ use axum::extract::State;
 use blixard_core::{AuditOperation, DocumentName, ImageName};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{CatalogView, OriginView, PublishImage, PublishedView, PullImage, PullView};
+use blixard_api::{Fault, FaultKind, CatalogView, OriginView, PublishImage, PublishedView, PullImage, PullView};
 use crate::catalogs::{Catalog, NOTE_CHARS_MAX, PublishedImage, PullError, PullState};
 
 impl From<PullError> for Fault {

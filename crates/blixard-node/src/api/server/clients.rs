@@ -4,8 +4,7 @@ use axum::extract::State;
 use blixard_core::{Change, Client, EndpointId};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use crate::api::fault::Fault;
-use crate::api::views::{ClientView, GrantClient};
+use blixard_api::{Fault, ClientView, GrantClient};
 use blixard_runtime::clock;
 
 fn view(client: &Client) -> ClientView {

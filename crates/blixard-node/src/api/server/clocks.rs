@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use blixard_core::EndpointId;
 
 use super::{Server, peer_client};
-use crate::api::fault::Fault;
+use blixard_api::Fault;
 use blixard_runtime::backoff::random_byte;
 use blixard_runtime::clock;
 

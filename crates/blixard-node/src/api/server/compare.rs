@@ -7,8 +7,7 @@ use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 
 use super::{Freshness, Json, Path, Query, RequestContext, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::ComparedView;
+use blixard_api::{Fault, FaultKind, ComparedView};
 
 /// Selects the image to compare with.
 #[derive(Debug, Clone, schemars::JsonSchema, Deserialize)]

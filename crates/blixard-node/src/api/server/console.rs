@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::forward::ById;
 use super::{Query, RequestContext, Server};
-use crate::api::CONSOLE_UPGRADE;
-use crate::api::console::{ConsolePosition, ConsoleQuery, bytes_after};
-use crate::api::fault::{Fault, FaultKind};
+use blixard_api::headers::CONSOLE_UPGRADE;
+use blixard_api::console::{ConsolePosition, ConsoleQuery, bytes_after};
+use blixard_api::{Fault, FaultKind};
 
 /// Most bytes of recent output that are kept for a client that reconnects: several screens of text.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;

@@ -5,17 +5,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use axum::extract::State;
-use blixard_core::{EndpointId, EventKind, NodeId};
+use blixard_core::{EndpointId, EventKind, NodeId, Role};
 use futures::StreamExt;
 
 use super::cluster::margin;
 use super::{Json, Server, queue, reach};
-use crate::api::bootstrap;
-use crate::api::fault::Fault;
+use blixard_api::{bootstrap, Fault, PingView, QueuedState};
 use crate::api::join::last_key_conflict;
-use crate::api::views::{PingView, QueuedState};
 use crate::doctor::{self, Checkup, Facts, Group, Host, Net, Peer, Transfer};
-use blixard_consensus::Role;
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
 use blixard_transport::{PathKind, Protocol};

@@ -16,11 +16,7 @@ use tokio::sync::mpsc;
 
 use super::vms::{CHUNKS_WAITING_MAX, streamed};
 use super::{BYTES, Body, Json, Path, Query, RequestContext, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{
-    ConfigFileView, CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView,
-    JoinDocument, OriginView,
-};
+use blixard_api::{Fault, FaultKind, ConfigFileView, CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, JoinDocument, OriginView};
 use crate::documents::{DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX};
 use blixard_runtime::clock;
 

@@ -9,8 +9,7 @@ use tokio::sync::mpsc;
 
 use super::vms::streamed;
 use super::{Freshness, Json, Query, Server};
-use crate::api::fault::Fault;
-use crate::api::views::EventView;
+use blixard_api::{Fault, EventView};
 
 /// Most lines that wait for a slow reader.
 const LINES_WAITING_MAX: usize = 64;

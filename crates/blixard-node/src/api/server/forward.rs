@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 use super::extract::{Input, Operation};
 use super::{Freshness, Path, Query, RequestContext, Server, body, leadership, peer_client, vms};
-use crate::api::fault::{Fault, FaultKind};
+use blixard_api::{Fault, FaultKind};
 
 /// Subject of a request. It decides which node the request concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

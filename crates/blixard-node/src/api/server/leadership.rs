@@ -7,8 +7,7 @@ use axum::extract::State;
 use blixard_core::{AuditOperation, EndpointId, HEALTHY_WITHIN_MS, NodeId};
 
 use super::{Body, Json, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::TransferLeader;
+use blixard_api::{Fault, FaultKind, TransferLeader};
 use blixard_consensus::GroupView;
 
 /// Longest time for another node to be elected. The chosen node starts an election at once. If it does not win, other

@@ -20,8 +20,8 @@ use super::forward::ById;
 use super::vms::{CHUNKS_WAITING_MAX, streamed};
 use super::{BYTES, Query, Server};
 use crate::agent::Agent;
-use crate::api::fault::Fault;
-use crate::api::{LOG_POSITION_HEADER, VM_HEADER};
+use blixard_api::Fault;
+use blixard_api::headers::{LOG_POSITION_HEADER, VM_HEADER};
 use blixard_consensus::Raft;
 
 /// Interval at which a followed log is checked for new output. Users do not notice this delay, and the log is read from

@@ -49,8 +49,8 @@ use http::StatusCode;
 use http::request::Parts;
 use tracing::{Instrument, info_span};
 
-use super::REQUEST_HEADER;
-use super::fault::{Fault, FaultKind};
+use blixard_api::headers::REQUEST_HEADER;
+use blixard_api::{Fault, FaultKind};
 use crate::agent::Agent;
 use crate::catalogs::Catalogs;
 use crate::documents::Documents;

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::BYTES;
 use super::extract::Operation;
-use crate::api::fault::{Fault, FaultKind};
+use blixard_api::{Fault, FaultKind};
 
 /// Location of the named schemas in the document.
 const DEFINITIONS: &str = "/components/schemas";

@@ -18,9 +18,8 @@ use serde::Deserialize;
 use super::extract::{Inputs, reader};
 use super::handler::BoxedHandler;
 use super::{Json, Path, Query, Server, cache, queue, recovery, routes, shares};
-use crate::api::CLIENT_HEADER;
-use crate::api::fault::Fault;
-use crate::api::views::LiveView;
+use blixard_api::headers::CLIENT_HEADER;
+use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
 use blixard_transport::http::Caller;
 

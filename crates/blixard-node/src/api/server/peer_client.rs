@@ -17,10 +17,9 @@ use serde::de::DeserializeOwned;
 
 use super::Server;
 use super::view::STATUS_TIMEOUT;
-use crate::api::CLIENT_HEADER;
-use crate::api::fault::{Fault, FaultKind};
+use blixard_api::headers::CLIENT_HEADER;
+use blixard_api::{Fault, FaultKind, LiveView};
 use crate::api::relay::relay;
-use crate::api::views::LiveView;
 use blixard_consensus::GroupView;
 use blixard_transport::http as wire;
 use blixard_transport::{Protocol, Transport};

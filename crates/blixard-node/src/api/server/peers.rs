@@ -6,7 +6,7 @@ use axum::extract::State;
 use blixard_core::SITE_LABEL;
 
 use super::{Json, Server};
-use crate::api::views::PeerView;
+use blixard_api::PeerView;
 use blixard_blobs::SCORE_MAX;
 use blixard_transport::PathKind;
 

@@ -9,8 +9,7 @@ use serde::Deserialize;
 
 use super::forward::ById;
 use super::{Freshness, Json, Query, RequestContext, Server, peer_client};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder, TransferStatsView};
+use blixard_api::{Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder, TransferStatsView};
 use crate::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
 use blixard_blobs::Direction;
 use blixard_runtime::clock;

@@ -5,9 +5,9 @@ use blixard_core::{AuditOperation, EndpointId};
 
 use super::forward::endpoint_of;
 use super::{Body, Json, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{LimitsView, PeerLimitsView, SetLimits};
-use blixard_blobs::{BYTES_PER_S_MIN, Rates};
+use blixard_api::{Fault, FaultKind, LimitsView, PeerLimitsView, SetLimits};
+use blixard_blobs::Rates;
+use blixard_core::limits::BYTES_PER_S_MIN;
 
 /// Returns the rate limits of this node.
 pub(super) async fn limits(State(server): State<Server>) -> Json<LimitsView> {

@@ -7,8 +7,7 @@ use blixard_core::{EndpointId, NodeId};
 
 use super::forward::endpoint_of;
 use super::{Json, Path, Server, clocks};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{CandidateView, HopView, PathsView, PingView};
+use blixard_api::{Fault, FaultKind, CandidateView, HopView, PathsView, PingView};
 use blixard_transport::{Candidate, Connection, PathKind, Protocol};
 
 /// Timeout of a ping, which may need a new connection.

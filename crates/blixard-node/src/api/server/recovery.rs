@@ -10,8 +10,7 @@ use http::Method;
 
 use super::peer_client::{self, NO_BODY};
 use super::{Body, Json, Query, RequestContext, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{LostNodeView, RecoverCluster, RecoveryView};
+use blixard_api::{Fault, FaultKind, LostNodeView, RecoverCluster, RecoveryView};
 use blixard_runtime::clock;
 
 /// Longest time for a node to report the state of its log: one failed dial, and another one through other nodes or a

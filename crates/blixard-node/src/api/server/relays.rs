@@ -3,8 +3,7 @@
 use axum::extract::State;
 
 use super::{Json, Server};
-use crate::api::fault::Fault;
-use crate::api::views::{PassView, RelayedView};
+use blixard_api::{Fault, PassView, RelayedView};
 
 pub(super) async fn relayed(State(server): State<Server>) -> Result<Json<RelayedView>, Fault> {
     let (keys, passes) = server.inner.transport.access().relayed();

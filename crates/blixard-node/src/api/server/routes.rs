@@ -29,13 +29,7 @@ use super::{
     Server, audit, cache, catalogs, clients, cluster, compare, console, doctor, documents, events, images, leadership,
     logs, peer, peers, queue, rate_limits, reach, recovery, relays, shares, tokens, vms,
 };
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{
-    AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare,
-    CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, ImageView,
-    LevelView, LimitsView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView,
-    RecoveryView, RelayedView, TokenView, VerificationView, VmView,
-};
+use blixard_api::{Fault, FaultKind, AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare, CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, ImageView, LevelView, LimitsView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView, RecoveryView, RelayedView, TokenView, VerificationView, VmView};
 use crate::doctor::Checkup;
 use blixard_transport::http::Caller;
 

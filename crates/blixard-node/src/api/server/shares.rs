@@ -5,8 +5,7 @@ use blixard_core::{AuditOperation, NodeId, Part, SecretHash, ShareId};
 
 use super::images::mark_used;
 use super::{Body, Json, Path, RequestContext, Server, peer_client};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{CreateShare, CreatedShare, NodeSharesView, ShareState, ShareView};
+use blixard_api::{Fault, FaultKind, CreateShare, CreatedShare, NodeSharesView, ShareState, ShareView};
 use crate::shares::{Share, ShareError, ShareTicket};
 use blixard_runtime::clock;
 

@@ -4,8 +4,7 @@ use axum::extract::State;
 use blixard_core::{Change, Token, TokenId, UnixMs};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{CreateToken, CreatedToken, TokenView};
+use blixard_api::{Fault, FaultKind, CreateToken, CreatedToken, TokenView};
 use blixard_runtime::clock;
 use blixard_transport::{Ticket, TicketSecret};
 

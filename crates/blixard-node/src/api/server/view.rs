@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_core::{ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, Verdict, Vm, VmId, VmPhase};
 
 use super::{Server, peer_client};
-use crate::api::views::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmView};
+use blixard_api::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmView};
 use blixard_consensus::GroupView;
 
 /// Longest time that a status request waits for another node. After that, it is answered without that node.

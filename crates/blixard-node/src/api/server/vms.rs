@@ -13,8 +13,7 @@ use tokio::sync::mpsc;
 use super::view::vm_views;
 use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
 use crate::agent;
-use crate::api::fault::{Fault, FaultKind};
-use crate::api::views::{CreateVm, ExplainView, StopVm, VerdictView, VmView};
+use blixard_api::{Fault, FaultKind, CreateVm, ExplainView, StopVm, VerdictView, VmView};
 
 /// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
 /// progress.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::{Context, bail, ensure};
-use blixard_node::api::Target;
+use blixard_api::Target;
 use blixard_node::transport::{Ticket, write_private};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::Context;
-use blixard_node::api::{Client, ClientError, EventFilter};
+use blixard_api::{Client, ClientError, EventFilter};
 use blixard_node::doctor::Checkup;
 use serde::Serialize;
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use blixard_core::{ImageName, NodeId};
-use blixard_node::api::{CachedView, Client, CollectedView, NodeCacheView, VerificationView, VerifiedState};
+use blixard_api::{CachedView, Client, CollectedView, NodeCacheView, VerificationView, VerifiedState};
 
 use super::super::output::{self, Output, Table};
 use super::super::progress::StatusLine;

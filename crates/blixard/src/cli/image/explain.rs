@@ -2,7 +2,7 @@
 //! caches and its transfer queues.
 
 use blixard_core::{ImageName, NodeId};
-use blixard_node::api::{Client, ImageView, NodeCacheView, NodeTransfersView, QueuedState, QueuedView};
+use blixard_api::{Client, ImageView, NodeCacheView, NodeTransfersView, QueuedState, QueuedView};
 use serde::Serialize;
 
 use super::super::output::{self, Output, Table};
@@ -106,7 +106,7 @@ fn text(copies: &[Copy]) -> String {
 #[cfg(test)]
 mod tests {
     use blixard_core::{BlobHash, DiskFormat, DiskPart, ImageKind, Manifest, Part, UnixMs};
-    use blixard_node::api::{CachedView, PrefetchView, TransferStatsView};
+    use blixard_api::{CachedView, PrefetchView, TransferStatsView};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use blixard_core::NodeId;
-use blixard_node::api::{CandidateView, Client, ClientError, FaultKind, PathsView, PingView};
+use blixard_api::{CandidateView, Client, ClientError, FaultKind, PathsView, PingView};
 use clap::Args;
 use serde::Serialize;
 
@@ -142,7 +142,7 @@ pub(super) fn trace(view: &PathsView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_node::api::{HopView, PathKind};
+    use blixard_api::{HopView, PathKind};
 
     use super::*;
 

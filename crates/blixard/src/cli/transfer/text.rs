@@ -1,7 +1,7 @@
 //! Text output of `blixard transfer`.
 
 use blixard_core::ImageName;
-use blixard_node::api::{NodeTransfersView, QueuedState, QueuedView};
+use blixard_api::{NodeTransfersView, QueuedState, QueuedView};
 
 use super::super::output::{self, Table};
 
@@ -110,7 +110,7 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use blixard_core::{ImageId, NodeId};
-    use blixard_node::api::TransferStatsView;
+    use blixard_api::TransferStatsView;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::{VmName, VmPhase};
-use blixard_node::api::{Client, ClientError, FaultKind};
+use blixard_api::{Client, ClientError, FaultKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use blixard_core::{ConfigSource, ImageName, NodeId, PublishedPort, RestartPolicy, Seed, Strategy, VmName};
 use blixard_hypervisor::VCPUS_MAX;
-use blixard_node::api::CreateVm;
+use blixard_api::CreateVm;
 use clap::{Args, ValueEnum};
 
 use super::super::output::{self, Output};

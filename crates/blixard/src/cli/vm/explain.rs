@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_core::NodeId;
-use blixard_node::api::{ExplainView, VerdictView};
+use blixard_api::{ExplainView, VerdictView};
 
 use super::super::output::{self, Table};
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use blixard_core::VmName;
-use blixard_node::api::{Client, ClientError, FaultKind, LogStart, VmLog};
+use blixard_api::{Client, ClientError, FaultKind, LogStart, VmLog};
 use bytes::Bytes;
 use futures::StreamExt;
 

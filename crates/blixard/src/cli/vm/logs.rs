@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use blixard_core::VmName;
-use blixard_node::api::{Client, LogStart};
+use blixard_api::{Client, LogStart};
 use clap::Args;
 
 use super::log_reader::LogReader;

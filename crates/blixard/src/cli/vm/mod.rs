@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
 use blixard_core::{NodeId, VmId, VmName};
-use blixard_node::api::{Client, ExplainView, StopVm, VmView};
+use blixard_api::{Client, ExplainView, StopVm, VmView};
 use clap::{Args, Subcommand};
 
 use super::confirmation::Confirmation;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use blixard_node::api::{Client, ClientError};
+use blixard_api::{Client, ClientError};
 use tokio::time::Instant;
 
 use super::super::output;

@@ -1,7 +1,7 @@
 //! Text output for vms: lines and tables.
 
 use blixard_core::{Power, RestartPolicy};
-use blixard_node::api::{ConfinementView, TransferView, VmView};
+use blixard_api::{ConfinementView, TransferView, VmView};
 
 use super::super::output::{self, Table};
 
@@ -164,7 +164,7 @@ pub(super) fn list(vms: &[VmView]) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use blixard_core::{Desired, ImageId, NodeId, UnixMs, VmId};
-    use blixard_node::api::{LiveView, PrivilegesView};
+    use blixard_api::{LiveView, PrivilegesView};
 
     use super::*;
 

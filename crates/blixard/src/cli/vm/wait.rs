@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::{Desired, Power, VmId, VmName};
-use blixard_node::api::{Client, ClientError, FaultKind, VmView};
+use blixard_api::{Client, ClientError, FaultKind, VmView};
 use futures::{StreamExt, pin_mut};
 
 use super::super::progress::{Rate, StatusLine};

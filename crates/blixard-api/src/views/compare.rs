@@ -22,7 +22,8 @@ pub struct ComparedView {
 }
 
 impl ComparedView {
-    pub(in crate::api) fn new(base: Option<ImageName>, compared: Compared) -> Self {
+    /// Creates the view of a comparison.
+    pub fn new(base: Option<ImageName>, compared: Compared) -> Self {
         let Compared { zero_bytes, known_bytes, fresh_bytes, repeated_bytes } = compared;
         Self { base, zero_bytes, known_bytes, fresh_bytes, repeated_bytes }
     }

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, ClientError, unreachable};
-use crate::api::fault::FaultKind;
+use crate::fault::FaultKind;
 use blixard_runtime::backoff;
 use blixard_transport::{ConnectError, Connection, PeerAddress, Protocol};
 
@@ -201,8 +201,8 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::api::fault::Fault;
-    use crate::api::views::{ClusterView, NodeState, NodeView};
+    use crate::fault::Fault;
+    use crate::views::{ClusterView, NodeState, NodeView};
     use blixard_transport::http::{Requests, serve};
     use blixard_transport::{BUSY, Handler, SecretKey, Transport, TransportConfig, handler};
 
@@ -357,7 +357,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_request_to_a_stopping_node_goes_to_the_next_node() {
-        use blixard_consensus::ConsensusError::{NoLeader, Stopped, Unknown};
+        use blixard_core::ConsensusError::{NoLeader, Stopped, Unknown};
         let unknown = || Fault::from(Unknown { reason: "this node's consensus has stopped".into() });
         for (first, second, expected) in [
             (Stopped { reason: "shutdown".into() }.into(), Ok(()), Ok(())),

@@ -35,7 +35,7 @@ use connect::Busy;
 pub use console::Console;
 pub use guests::{LogStart, VmLog};
 
-use super::REQUEST_HEADER;
+use crate::headers::REQUEST_HEADER;
 use super::fault::{Fault, FaultKind};
 use super::views::{
     AddImage, BlobView, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm, VmView,

@@ -7,7 +7,7 @@ use http::Request;
 use http_body_util::{BodyExt, Limited};
 
 use super::{ANSWER_BYTES_MAX, ANSWER_TIMEOUT, Client, ClientError, unreachable};
-use crate::api::views::{RecoverCluster, RecoveryView};
+use crate::views::{RecoverCluster, RecoveryView};
 
 impl Client {
     /// Returns the plan of a recovery, without carrying it out. Without `lost`, the plan gives up all nodes that do not

@@ -11,10 +11,11 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::config::HTTP_PORT_OFFSET;
 use blixard_runtime::backoff;
 use blixard_transport::PeerAddress;
 
+/// Offset of the HTTP port of a node from its UDP port.
+pub const HTTP_PORT_OFFSET: u16 = 1000;
 /// Timeout of one request for the facts.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for retries while the node is busy, and the limits of the backoff between them.
@@ -59,7 +60,7 @@ impl Bootstrap {
 }
 
 /// Splits `host:port`. IPv6 addresses are in brackets.
-pub(crate) fn split_host_port(text: &str) -> Option<(&str, u16)> {
+pub fn split_host_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     (!host.is_empty()).then_some((host, port.parse().ok()?))

@@ -4,7 +4,7 @@ use blixard_core::{NodeId, ShareId};
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::api::views::{CreateShare, CreatedShare, NodeSharesView};
+use crate::views::{CreateShare, CreatedShare, NodeSharesView};
 
 impl Client {
     /// Shares files that were uploaded to the node before: see [`CreateShare`].

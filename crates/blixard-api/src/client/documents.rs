@@ -8,7 +8,7 @@ use futures::Stream;
 use http::{Method, Request};
 
 use super::{ANSWER_BYTES_MAX, Client, ClientError, bytes_of, lines_of, unreachable};
-use crate::api::views::{
+use crate::views::{
     CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, JoinDocument,
 };
 

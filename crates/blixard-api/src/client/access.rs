@@ -6,7 +6,7 @@ use http::Method;
 
 use super::transfers::node_query;
 use super::{Client, ClientError, lines_of};
-use crate::api::views::{AuditView, ClientView, CreateToken, CreatedToken, GrantClient, PeerView, TokenView};
+use crate::views::{AuditView, ClientView, CreateToken, CreatedToken, GrantClient, PeerView, TokenView};
 
 impl Client {
     /// Creates a join token.

@@ -1,12 +1,12 @@
 //! Errors of proposals and reads.
 
-use super::ANSWER_TIMEOUT;
+use crate::limits::CONSENSUS_TIMEOUT_S;
 
 /// Error of a proposal or a read.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
     /// No leader was found or reached in time. As far as this node knows, nothing was written.
-    #[error("no leader could be reached within {} s: fewer than a majority of the voters may be running ({reason})", ANSWER_TIMEOUT.as_secs())]
+    #[error("no leader could be reached within {CONSENSUS_TIMEOUT_S} s: fewer than a majority of the voters may be running ({reason})")]
     NoLeader {
         /// Last observed problem.
         reason: String,
@@ -26,9 +26,11 @@ pub enum ConsensusError {
     },
 }
 
-/// Converts the error of a read. A read writes nothing, so its outcome is never unknown.
-pub(super) fn of_read(error: ConsensusError) -> ConsensusError {
-    if let ConsensusError::Unknown { reason } = error { ConsensusError::NoLeader { reason } } else { error }
+impl ConsensusError {
+    /// Converts the error of a read. A read writes nothing, so its outcome is never unknown.
+    pub fn of_read(self) -> Self {
+        if let Self::Unknown { reason } = self { Self::NoLeader { reason } } else { self }
+    }
 }
 
 #[cfg(test)]
@@ -37,7 +39,7 @@ mod tests {
 
     #[test]
     fn the_outcome_of_a_read_is_never_unknown() {
-        let error = of_read(ConsensusError::Unknown { reason: "no majority".into() });
+        let error = ConsensusError::Unknown { reason: "no majority".into() }.of_read();
         assert!(matches!(error, ConsensusError::NoLeader { .. }), "{error}");
     }
 }

@@ -4,12 +4,11 @@ use std::fmt;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use blixard_core::Rejection;
+use blixard_core::{Rejection, ConsensusError};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use blixard_consensus::ConsensusError;
 
 /// Kind of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -35,7 +34,7 @@ pub enum FaultKind {
 
 impl FaultKind {
     /// All kinds, each with its meaning for the caller.
-    pub(super) const ALL: [(Self, &'static str); 8] = [
+    pub const ALL: [(Self, &'static str); 8] = [
         (Self::BadRequest, "The request is malformed or exceeds a limit."),
         (Self::Forbidden, "The caller's role does not allow the request."),
         (Self::NotFound, "An object that the request names does not exist."),
@@ -47,7 +46,7 @@ impl FaultKind {
     ];
 
     /// Returns the HTTP status of responses with this kind of fault.
-    pub(in crate::api) fn status(self) -> StatusCode {
+    pub fn status(self) -> StatusCode {
         match self {
             Self::BadRequest => StatusCode::BAD_REQUEST,
             Self::Forbidden => StatusCode::FORBIDDEN,
@@ -82,7 +81,7 @@ impl Fault {
     }
 
     /// Creates a fault for a result of a command that has the wrong type.
-    pub(super) fn wrong_answer() -> Self {
+    pub fn wrong_answer() -> Self {
         Self::new(FaultKind::Internal, "the result of the command has the wrong type")
     }
 

@@ -5,7 +5,7 @@ use http::Method;
 
 use super::transfers::node_query;
 use super::{Client, ClientError};
-use crate::api::views::{CollectedView, NodeCacheView, VerificationView};
+use crate::views::{CollectedView, NodeCacheView, VerificationView};
 
 impl Client {
     /// Lists the image cache of each node. Nodes that did not respond are marked.

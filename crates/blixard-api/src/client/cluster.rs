@@ -4,8 +4,8 @@ use blixard_core::{FeatureLevel, NodeId, Settings};
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::api::fault::FaultKind;
-use crate::api::views::{ClusterView, LevelView, RemoveNode, TransferLeader};
+use crate::fault::FaultKind;
+use crate::views::{ClusterView, LevelView, RemoveNode, TransferLeader};
 
 impl Client {
     /// Returns the cluster: current as of this call, or with `stale` as the queried node last knew it.

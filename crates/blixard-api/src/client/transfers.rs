@@ -6,7 +6,7 @@ use blixard_core::{ImageName, NodeId};
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::api::views::{LimitsView, NodeTransfersView, SetLimits, TransferOrder};
+use crate::views::{LimitsView, NodeTransfersView, SetLimits, TransferOrder};
 
 /// Formats the query that selects a node. Without one, the request acts on the queried node.
 pub(super) fn node_query(node: Option<NodeId>) -> String {

@@ -14,16 +14,16 @@ const INPUT_HEADER: HeaderName = HeaderName::from_static("x-blixard-console-type
 
 /// Selects a console.
 #[derive(Debug, Clone, Copy, JsonSchema, Deserialize)]
-pub(super) struct ConsoleQuery {
+pub struct ConsoleQuery {
     /// Random id that the client chooses for the console. The client needs it to resume the console.
-    pub(super) console: Option<RequestId>,
+    pub console: Option<RequestId>,
     /// Resumes an open console after this many bytes of its output.
-    pub(super) shown: Option<u64>,
+    pub shown: Option<u64>,
 }
 
 impl ConsoleQuery {
     /// Returns the path of a request for the console.
-    pub(super) fn path(self, console: &str) -> String {
+    pub fn path(self, console: &str) -> String {
         let id = self.console.map(|id| format!("console={id}"));
         let shown = self.shown.map(|shown| format!("shown={shown}"));
         format!("{console}?{}", id.into_iter().chain(shown).collect::<Vec<_>>().join("&"))
@@ -32,27 +32,28 @@ impl ConsoleQuery {
 
 /// Positions at which both directions of a console continue, in bytes from its beginning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ConsolePosition {
+pub struct ConsolePosition {
     /// Position in the output of the guest.
-    pub(super) output: u64,
+    pub output: u64,
     /// Position in the input.
-    pub(super) input: u64,
+    pub input: u64,
 }
 
 impl ConsolePosition {
-    pub(super) fn headers(self) -> [(HeaderName, HeaderValue); 2] {
+    /// Returns the headers of a response with these positions.
+    pub fn headers(self) -> [(HeaderName, HeaderValue); 2] {
         [(OUTPUT_HEADER, self.output.into()), (INPUT_HEADER, self.input.into())]
     }
 
     /// Reads the positions from the headers of a response.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub fn of(headers: &HeaderMap) -> Option<Self> {
         let number = |name| headers.get(name)?.to_str().ok()?.parse().ok();
         Some(Self { output: number(OUTPUT_HEADER)?, input: number(INPUT_HEADER)? })
     }
 }
 
 /// Returns some of the bytes after the first `at` ones. The slice is empty only at the end of the queue.
-pub(super) fn bytes_after(queue: &VecDeque<u8>, at: usize) -> &[u8] {
+pub fn bytes_after(queue: &VecDeque<u8>, at: usize) -> &[u8] {
     let (front, back) = queue.as_slices();
     if at < front.len() { &front[at..] } else { &back[at - front.len()..] }
 }

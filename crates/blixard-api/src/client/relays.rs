@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Client, ClientError};
-use crate::api::views::RelayedView;
+use crate::views::RelayedView;
 use blixard_transport::AccessList;
 
 /// Interval at which a relay updates its access list. A node that joins with a new ticket retries for longer than that.

@@ -6,7 +6,7 @@ use blixard_core::{EndpointId, ImageId, ImageName, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use blixard_blobs::BYTES_PER_S_MIN;
+use blixard_core::limits::BYTES_PER_S_MIN;
 
 /// Transfer of an image to a node.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -191,7 +191,7 @@ pub enum TransferOrder {
 
 impl TransferOrder {
     /// Returns the name of the action in URLs.
-    pub(in crate::api) fn word(self) -> &'static str {
+    pub fn word(self) -> &'static str {
         match self {
             Self::Fetch => "fetch",
             Self::Pause => "pause",

@@ -1,26 +1,23 @@
 //! Request and response types of the control API, as JSON. The server, the command line and scripts share them.
 
-mod confinement;
-mod documents;
-mod events;
-
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use blixard_core::{
     AuditOperation, BlobHash, ClientRole, ClusterId, ConfigSource, Desired, EndpointId, ImageId, ImageKind, ImageName,
-    Manifest, NodeId, Power, PublishedPort, Resources, RestartPolicy, Seed, Settings, Strategy, TokenId, UnixMs, VmId,
+    Manifest, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed, Settings, Strategy, TokenId, UnixMs, VmId,
     VmName, VmPhase, limits,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use blixard_consensus::Role;
-pub use confinement::{ConfinementView, PrivilegesView};
-
 mod cache;
 mod catalogs;
 mod compare;
+mod confinement;
+mod doctor;
+mod documents;
+mod events;
 mod level;
 mod members;
 mod peers;
@@ -32,6 +29,8 @@ mod transfers;
 pub use cache::*;
 pub use catalogs::*;
 pub use compare::*;
+pub use confinement::*;
+pub use doctor::*;
 pub use documents::*;
 pub use events::*;
 pub use level::*;
@@ -300,7 +299,7 @@ pub struct CreateVm {
     /// Name of the image.
     pub image: ImageName,
     /// Number of virtual processors.
-    #[schemars(range(min = 1, max = blixard_hypervisor::VCPUS_MAX))]
+    #[schemars(range(min = 1, max = limits::NEW_VCPUS_MAX))]
     pub vcpus: u32,
     /// Memory in MiB.
     #[schemars(range(min = limits::MEMORY_MIB_MIN, max = limits::MEMORY_MIB_MAX))]

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::{Client, ClientError, bytes_of};
-use crate::api::{LOG_POSITION_HEADER, VM_HEADER};
+use crate::headers::{LOG_POSITION_HEADER, VM_HEADER};
 
 /// Position in a vm's console log at which a response begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

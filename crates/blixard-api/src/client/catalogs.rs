@@ -4,7 +4,7 @@ use blixard_core::{DocumentName, ImageName};
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::api::views::{CatalogView, PublishImage, PullImage, PullView};
+use crate::views::{CatalogView, PublishImage, PullImage, PullView};
 
 impl Client {
     /// Lists the catalog of this cluster and those that it follows.

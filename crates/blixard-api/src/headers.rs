@@ -1,0 +1,12 @@
+//! HTTP headers that the client and the server of the API share.
+
+/// Header with the id of a request. Retries with the same id have one effect in total.
+pub const REQUEST_HEADER: &str = "x-blixard-request";
+/// Header in which a member names the client for which it sends a request to another member.
+pub const CLIENT_HEADER: &str = "x-blixard-client";
+/// Header with the position in the console log at which the response begins.
+pub const LOG_POSITION_HEADER: &str = "x-blixard-log-position";
+/// Header with the id of the vm that the response is about. Another vm may have taken the name since the last request.
+pub const VM_HEADER: &str = "x-blixard-vm";
+/// Protocol in the `Upgrade` header of requests for a console.
+pub const CONSOLE_UPGRADE: &str = "blixard-console";

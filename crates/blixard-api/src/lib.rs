@@ -1,0 +1,34 @@
+//! The control API of Blixard: requests, responses, errors and the client.
+//!
+//! The API is HTTP with JSON over the `blixard/api/1` protocol, whose streams run over QUIC. A node serves clients whose
+//! key the cluster knows. This crate contains no part of a node, so programs that only talk to a cluster need no other.
+//!
+//! ```no_run
+//! # async fn list() -> anyhow::Result<()> {
+//! use blixard_api::{Client, Target, user::UserState};
+//!
+//! let user = UserState::locate()?;
+//! let (nodes, _) = "127.0.0.1:7001".parse::<Target>()?.resolve(&user.known_peers()).await?;
+//! let client = Client::open(user.client_key()?, nodes).await?;
+//! let vms = client.vms(false).await?;
+//! # Ok(())
+//! # }
+//! ```
+
+pub mod bootstrap;
+mod client;
+pub mod console;
+mod fault;
+pub mod headers;
+mod proxy;
+mod target;
+pub mod user;
+mod views;
+
+pub use blixard_core::Role;
+pub use blixard_transport::PathKind;
+pub use client::{Client, ClientError, Console, LogStart, VmLog};
+pub use fault::{Fault, FaultKind};
+pub use proxy::Proxy;
+pub use target::Target;
+pub use views::*;
