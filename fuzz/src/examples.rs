@@ -401,6 +401,9 @@ pub(crate) fn requests() -> Examples {
         ("vm_stop", with_body("POST /v1/vms/web/stop", json!({ "timeout_ms": 10 }))),
         ("vm_logs", head("GET /v1/vms/web/logs?follow=true&tail_bytes=100", "")),
         ("vm_console", head("GET /v1/vms/web/console?console=0f0e0d0c0b0a09080706050403020100&shown=4096", "")),
+        ("vm_change", with_body("POST /v1/vms/web/change", json!({ "memory_mib": 512, "labels": { "a": null } }))),
+        ("vm_login", with_body("POST /v1/vms/web/login", json!({ "key": "07".repeat(32) }))),
+        ("vm_tunnel", head("GET /v1/vms/web/tunnel?port=22", "")),
         ("leave", with_body("POST /v1/cluster/leave", json!({ "force": false }))),
         ("transfer_leader", with_body("POST /v1/cluster/leader", json!({ "to": 2 }))),
         ("recovery", head("GET /v1/cluster/recovery?lost=2,3", "")),
@@ -623,4 +626,10 @@ pub(crate) fn disks() -> Examples {
     let mapped = |at: u64| (1 << 63) | at;
     let used = qcow2(3, &[mapped(1024)], &[mapped(512), mapped(1024), (1 << 62) | 512]);
     named([("empty_2", qcow2(2, &[], &[])), ("empty_3", qcow2(3, &[], &[])), ("used_3", used), ("raw", raw)])
+}
+
+pub(crate) fn guest_agents() -> Vec<(String, Vec<u8>)> {
+    let interfaces = json!([{ "name": "eth0", "ip-addresses": [{ "ip-address": "10.0.2.15", "prefix": 24 }] }]);
+    let status = json!({ "v1": { "init": { "errors": ["a script failed"] }, "modules-final": { "finished": 9.5 } } });
+    named([("configured", format!("{interfaces}\n{status}").into_bytes())])
 }

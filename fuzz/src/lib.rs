@@ -129,6 +129,7 @@ pub const TARGETS: &[Target] = &[
         check_accepted: checks::document_ticket,
         ..PLAIN
     },
+    Target { name: "guest_agent", decode: hypervisor::guest_agent, examples: examples::guest_agents, ..PLAIN },
     Target {
         name: "hop_answer",
         decode: node::hop_answer,

@@ -111,7 +111,17 @@ fn every_corpus_has_a_target() {
 #[test]
 fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
     // All other formats contain their length or close what they open.
-    let open_ended = ["config", "disk", "hop_frames", "kernel", "monitor", "raft_stream", "request", "ticket_content"];
+    let open_ended = [
+        "config",
+        "disk",
+        "guest_agent",
+        "hop_frames",
+        "kernel",
+        "monitor",
+        "raft_stream",
+        "request",
+        "ticket_content",
+    ];
     for target in TARGETS.iter().filter(|target| !open_ended.contains(&target.name)) {
         let accepted = (target.examples)().into_iter().filter(|(_, bytes)| target.decode(bytes).is_ok());
         for (name, bytes) in accepted {

@@ -4,7 +4,9 @@
 //! step is skipped: missing tools are installed first, or the step fails.
 
 use crate::suite::{self, Timed};
-use crate::{demo, dist, fuzz, guest, lint, process, schema, setup, sim, tidy, upgrade, workspace_root};
+use crate::{
+    access, demo, dist, fuzz, guest, lint, package_cache, process, schema, setup, sim, tidy, upgrade, workspace_root,
+};
 use anyhow::{Context, Result, bail};
 use std::process::Command;
 use std::thread;
@@ -65,7 +67,7 @@ const STAGES: &[&[Step]] = &[
             name: "build and clippy",
             run: |_, _| {
                 lint::enable()?;
-                suite::build().map(drop)
+                package_cache::around(suite::build).map(drop)
             },
             advice: "run `cargo clippy --workspace --all-targets` and fix what it reports",
             depth: Depth::Usual,
@@ -113,6 +115,12 @@ const STAGES: &[&[Step]] = &[
         name: "upgrade",
         run: |_, _| upgrade::run(),
         advice: "run `cargo xtask upgrade`; it shows the last log lines of each node",
+        depth: Depth::Deep,
+    }],
+    &[Step {
+        name: "access",
+        run: |_, _| access::run(),
+        advice: "run `cargo xtask access`; it shows the output of each command that fails",
         depth: Depth::Deep,
     }],
     &[Step {

@@ -8,6 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
+pub mod access;
 mod backports;
 pub mod bench;
 pub mod ci;
@@ -19,6 +20,7 @@ pub mod fuzz;
 pub mod guest;
 mod interrupt;
 pub mod lint;
+mod package_cache;
 pub mod process;
 pub mod schema;
 pub mod setup;

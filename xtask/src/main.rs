@@ -6,7 +6,7 @@
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use xtask::{bench, ci, demo, dist, fuzz, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root};
+use xtask::{access, bench, ci, demo, dist, fuzz, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Development tasks of Blixard.", disable_help_subcommand = true)]
@@ -76,13 +76,15 @@ enum Task {
     Schema,
     /// Build release 0.1.0 from the git history, and upgrade a cluster of it to this version under load.
     Upgrade,
+    /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
+    Access,
     /// Install the tools that the other tasks need (QEMU and a few more). Prints each command before it runs.
     Setup,
     /// Run all checks that a change must pass: format, tidy, clippy, the guest, all tests and the demo. Installs
     /// missing tools.
     Ci {
         /// Also search for rare failures: hundreds of simulated clusters, all planted bugs, libFuzzer, schemathesis,
-        /// the package, an upgrade from release 0.1.0, and long series of kills.
+        /// the package, an upgrade from release 0.1.0, a Debian guest, and long series of kills.
         #[arg(long)]
         deep: bool,
     },
@@ -105,6 +107,7 @@ fn main() -> ExitCode {
             fuzz::run(&fuzz::Request { target: target.as_deref(), seconds, input: input.as_deref() })
         }
         Task::Schema => schema::run(),
+        Task::Access => access::run(),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat()),

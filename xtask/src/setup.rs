@@ -60,6 +60,12 @@ pub enum Tool {
     Lintian,
     /// `python3`, with the module for virtual environments: runs schemathesis.
     Python,
+    /// UEFI firmware for guests. It is a file and no program.
+    Ovmf,
+    /// `mmdebstrap`: installs Debian into a folder.
+    Mmdebstrap,
+    /// `mke2fs`: makes a file system from a folder.
+    Mke2fs,
 }
 
 /// Tools for the task `guest`.
@@ -84,6 +90,7 @@ pub const TESTS: &[Tool] = &[
     Tool::Miniupnpd,
     Tool::Faketime,
     Tool::Prometheus,
+    Tool::Ovmf,
 ];
 /// Tools for building and checking the package.
 pub const PACKAGE: &[Tool] =
@@ -92,8 +99,10 @@ pub const PACKAGE: &[Tool] =
 pub const FUZZ: &[Tool] = &[Tool::Cxx];
 /// Tools for the task `schema`.
 pub const SCHEMA: &[Tool] = &[Tool::Python];
+/// Tools for building the Debian image.
+pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA];
+pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE];
 
 impl Tool {
     /// Returns the program's name on the PATH.
@@ -123,10 +132,16 @@ impl Tool {
             Self::SystemdAnalyze => "systemd-analyze",
             Self::Lintian => "lintian",
             Self::Python => "python3",
+            Self::Ovmf => "OVMF",
+            Self::Mmdebstrap => "mmdebstrap",
+            Self::Mke2fs => "mke2fs",
         }
     }
 
     fn is_installed(self) -> bool {
+        if self == Self::Ovmf {
+            return ["/usr/share/OVMF", "/usr/share/edk2"].iter().any(|folder| std::path::Path::new(folder).is_dir());
+        }
         process::find(self.program()).is_some()
             // Debian has the interpreter and these modules in separate packages.
             && (self != Self::Python
@@ -186,6 +201,11 @@ impl Tool {
             (Self::SystemdAnalyze, _) => "systemd",
             (Self::Lintian, Debian | Ubuntu) => "lintian",
             (Self::Lintian, _) => return None,
+            (Self::Ovmf, Fedora | Arch) => "edk2-ovmf",
+            (Self::Ovmf, _) => "ovmf",
+            (Self::Mmdebstrap, Debian | Ubuntu) => "mmdebstrap",
+            (Self::Mmdebstrap, _) => return None,
+            (Self::Mke2fs, _) => "e2fsprogs",
         })
     }
 }

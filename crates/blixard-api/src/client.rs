@@ -33,15 +33,15 @@ use tokio_util::task::AbortOnDropHandle;
 
 use connect::Busy;
 pub use console::Console;
-pub use guests::{LogStart, VmLog};
+pub use guests::{LogStart, Tunnel, VmLog};
 
-use crate::headers::REQUEST_HEADER;
 use super::fault::{Fault, FaultKind};
 use super::views::{
     AddImage, BlobView, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm, VmView,
 };
+use crate::headers::REQUEST_HEADER;
 use blixard_runtime::trace::{self, TraceContext};
-use blixard_transport::{PeerAddress, SecretKey, Transport, TransportConfig, http as wire};
+use blixard_transport::{Connection, PeerAddress, SecretKey, Transport, TransportConfig, http as wire};
 
 /// Most tries of a request whose connection failed. The node may be restarting, or another node of the ticket may
 /// respond.
@@ -100,6 +100,20 @@ fn unreachable(error: impl Into<anyhow::Error>) -> ClientError {
     ClientError::Unreachable(error.into())
 }
 
+/// Turns a response that is a fault into an error.
+async fn answer_of(answer: Response<Incoming>) -> Result<Response<Incoming>, ClientError> {
+    let status = answer.status();
+    if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(answer);
+    }
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes();
+    Err(serde_json::from_slice(&body).map_or_else(
+        |_| Fault::new(FaultKind::Internal, format!("{status}: {}", String::from_utf8_lossy(&body))).into(),
+        ClientError::Fault,
+    ))
+}
+
 /// Returns the body of a response as a stream.
 fn bytes_of(answer: Response<Incoming>) -> impl Stream<Item = std::io::Result<Bytes>> + Send + use<> {
     answer.into_body().into_data_stream().map_err(std::io::Error::other)
@@ -147,12 +161,19 @@ impl Client {
 
     /// Sends a request once, and returns the response unchanged.
     pub(super) async fn forward(&self, request: Request<Body>) -> Result<Response<Incoming>, ClientError> {
-        let connection = self.connect().await?;
-        wire::send(&connection, request).await.map_err(|error| {
-            if let Some(reason) = blixard_transport::refusal(&connection) {
+        self.send_on(&self.connect().await?, request).await
+    }
+
+    async fn send_on(
+        &self,
+        connection: &Connection,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, ClientError> {
+        wire::send(connection, request).await.map_err(|error| {
+            if let Some(reason) = blixard_transport::refusal(connection) {
                 return ClientError::Refused(reason, self.transport.id());
             }
-            blixard_transport::no_room(&connection).map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
+            blixard_transport::no_room(connection).map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
         })
     }
 
@@ -161,17 +182,7 @@ impl Client {
         if let Some(Ok(context)) = TraceContext::current().map(|context| context.to_string().parse()) {
             request.headers_mut().insert(trace::HEADER, context);
         }
-        let answer = self.forward(request).await?;
-        let status = answer.status();
-        if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(answer);
-        }
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes();
-        Err(serde_json::from_slice(&body).map_or_else(
-            |_| Fault::new(FaultKind::Internal, format!("{status}: {}", String::from_utf8_lossy(&body))).into(),
-            ClientError::Fault,
-        ))
+        answer_of(self.forward(request).await?).await
     }
 
     /// Sends a request with a JSON body, and retries when the connection fails. All tries have the same request id, so

@@ -4,11 +4,10 @@ use std::fmt;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use blixard_core::{Rejection, ConsensusError};
+use blixard_core::{ConsensusError, RecoveryRefusal, Rejection};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
 
 /// Kind of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -130,6 +129,16 @@ impl From<ConsensusError> for Fault {
             ConsensusError::Stopped { .. } => FaultKind::Internal,
         };
         Self::new(kind, error)
+    }
+}
+
+impl From<RecoveryRefusal> for Fault {
+    fn from(refusal: RecoveryRefusal) -> Self {
+        let kind = match refusal {
+            RecoveryRefusal::Unknown(_) => FaultKind::NotFound,
+            _ => FaultKind::Conflict,
+        };
+        Self::new(kind, refusal)
     }
 }
 

@@ -10,3 +10,5 @@ pub const LOG_POSITION_HEADER: &str = "x-blixard-log-position";
 pub const VM_HEADER: &str = "x-blixard-vm";
 /// Protocol in the `Upgrade` header of requests for a console.
 pub const CONSOLE_UPGRADE: &str = "blixard-console";
+/// Protocol in the `Upgrade` header of requests for a tunnel to a port or to the screen of a guest.
+pub const TUNNEL_UPGRADE: &str = "blixard-tunnel";

@@ -21,13 +21,14 @@ pub mod console;
 mod fault;
 pub mod headers;
 mod proxy;
+pub mod ssh;
 mod target;
 pub mod user;
 mod views;
 
 pub use blixard_core::Role;
 pub use blixard_transport::PathKind;
-pub use client::{Client, ClientError, Console, LogStart, VmLog};
+pub use client::{Client, ClientError, Console, LogStart, Tunnel, VmLog};
 pub use fault::{Fault, FaultKind};
 pub use proxy::Proxy;
 pub use target::Target;

@@ -1,5 +1,6 @@
 //! Nodes that a client connects to, as users name them.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -8,6 +9,9 @@ use blixard_core::{ClusterId, EndpointId};
 
 use super::bootstrap;
 use blixard_transport::{Domain, PeerAddress, Registry, Ticket};
+
+/// UDP port of a node without the setting `bind`.
+const DEFAULT_PORT: u16 = 7001;
 
 /// Names the nodes to connect to, in any of the forms that `--addr` accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,11 +40,16 @@ impl FromStr for Target {
         if let Ok(endpoint) = text.parse() {
             return Ok(Self::Endpoint(endpoint));
         }
+        // People copy addresses from browsers, and leave out the usual port of an IP address.
+        let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+        if let Ok(host) = bare.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
+            return Ok(Self::HostPort(SocketAddr::new(host, DEFAULT_PORT).to_string()));
+        }
+        if !bare.contains('/') && bootstrap::split_host_port(bare).is_some() {
+            return Ok(Self::HostPort(bare.to_owned()));
+        }
         if text.contains('/') || text.ends_with(".json") {
             return Ok(Self::Registry(text.into()));
-        }
-        if bootstrap::split_host_port(text).is_some() {
-            return Ok(Self::HostPort(text.to_owned()));
         }
         Err(anyhow!(
             "{text:?} is not an address of a node: give HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME"
@@ -79,5 +88,25 @@ impl Target {
                 Ok((vec![peer.clone()], None))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_as_people_write_them() {
+        for (text, expected) in [
+            ("::1", "[::1]:7001"),
+            ("[::1]", "[::1]:7001"),
+            ("[::1]:7002", "[::1]:7002"),
+            ("10.0.0.1", "10.0.0.1:7001"),
+            ("http://127.0.0.1:7002", "127.0.0.1:7002"),
+            ("node.example:7002/", "node.example:7002"),
+        ] {
+            assert_eq!(text.parse::<Target>().ok(), Some(Target::HostPort(expected.to_owned())), "{text}");
+        }
+        assert_eq!("./a:1".parse::<Target>().ok(), Some(Target::Registry("./a:1".into())));
     }
 }

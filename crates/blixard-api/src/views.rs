@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use blixard_core::{
-    AuditOperation, BlobHash, ClientRole, ClusterId, ConfigSource, Desired, EndpointId, ImageId, ImageKind, ImageName,
-    Manifest, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed, Settings, Strategy, TokenId, UnixMs, VmId,
-    VmName, VmPhase, limits,
+    AuditOperation, BlobHash, BootMode, ClientRole, ClusterId, ConfigSource, Desired, EndpointId, GuestReport, ImageId,
+    ImageKind, ImageName, Manifest, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed, Settings,
+    Strategy, TokenId, UnixMs, VmId, VmName, VmPhase, limits,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ mod confinement;
 mod doctor;
 mod documents;
 mod events;
+mod guests;
 mod level;
 mod members;
 mod peers;
@@ -33,6 +34,7 @@ pub use confinement::*;
 pub use doctor::*;
 pub use documents::*;
 pub use events::*;
+pub use guests::*;
 pub use level::*;
 pub use members::*;
 pub use peers::*;
@@ -277,6 +279,9 @@ pub struct ImageView {
     /// before that.
     #[serde(default)]
     pub boot: Option<BootView>,
+    /// Way in which the image boots, unless it is a kernel.
+    #[serde(default)]
+    pub boot_mode: BootMode,
 }
 
 /// Part of an image's disk that a boot reads. It is fetched first when another lazy vm boots from the image.
@@ -436,6 +441,12 @@ pub struct VmView {
     pub config_files: Vec<ConfigFileView>,
     /// Live state from the vm's node; `null` if that node was not queried or did not respond.
     pub live: Option<LiveView>,
+    /// Further properties.
+    #[serde(default)]
+    pub options: VmOptionsView,
+    /// Report of the agent in the running guest; `null` without one.
+    #[serde(default)]
+    pub guest: Option<GuestReport>,
 }
 
 impl VmView {

@@ -14,6 +14,7 @@ mod images;
 mod level;
 mod nodes;
 mod tokens;
+mod vm_changes;
 mod vms;
 
 use crate::limits::{self, ANSWERED_MAX};
@@ -129,6 +130,19 @@ impl State {
                 self.record_boot(*image, record)
             }
             Change::RaiseLevel { level } => self.raise_level(*level),
+            Change::AddImageWithMode { image, mode } => {
+                let answer = self.add_image(image, at)?;
+                // The mode decides how the disks of vms are made, so it stays as it is once a vm uses the image.
+                if self.vms_using(image.id).next().is_none() {
+                    self.boot_modes.insert(image.id, *mode);
+                }
+                Ok(answer)
+            }
+            Change::ChangeVm { id, change } => self.change_vm(*id, change),
+            Change::ReportGuest { id, node, run, report } => {
+                check_reporter(by, *node)?;
+                self.report_guest(*id, *node, *run, report)
+            }
         }
     }
 

@@ -25,7 +25,7 @@ pub(crate) const OBJECT_CHARS_MAX: usize = 160;
 pub enum AuditOperation {
     /// Create the cluster.
     FoundCluster,
-    /// Change the settings of the cluster.
+    /// Change the settings of the cluster, or of a vm.
     ChangeSettings,
     /// Create a join token.
     CreateToken,

@@ -61,6 +61,9 @@ impl State {
             boot::check(record, image).map_err(|broken| format!("boot record of image {}: {broken}", image.name))
         })?;
         self.check_prefetches()?;
+        let are_of_vms = self.vm_options.keys().chain(self.guests.keys()).all(|id| self.vms.contains_key(id));
+        let are_of_images = self.boot_modes.keys().all(|id| self.images.contains_key(id));
+        ensure(are_of_vms && are_of_images, || "there are details of an unknown vm or image".into())?;
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
         ensure(names.len() == self.vms.len(), || "two vms have one name".into())?;
         self.vms.iter().try_for_each(|(id, vm)| {

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AuditOperation, BootRecord, Client, ClientRole, ClusterId, ContentHash, DocumentsSecret, EndpointId,
-    FeatureLevel, Image, ImageId, LogPosition, Node, NodeId, Note, Observed, PrefetchReason, Rejection, RequestId,
-    SecretHash, Settings, Token, TokenId, UnixMs, VmId, VmName, VmSpec,
+    Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DocumentsSecret,
+    EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, Node, NodeId, Note, Observed, PrefetchReason,
+    Rejection, RequestId, SecretHash, Settings, Token, TokenId, UnixMs, VmChange, VmId, VmName, VmSpec,
 };
 
 /// Identity of a request.
@@ -228,9 +228,39 @@ pub enum Change {
         /// The level above the present one.
         level: FeatureLevel,
     },
+    /// Adds an image like [`Change::AddImage`], with another boot mode than the default.
+    AddImageWithMode {
+        /// The image.
+        image: Image,
+        /// Its boot mode.
+        mode: BootMode,
+    },
+    /// Changes a vm.
+    ChangeVm {
+        /// The vm.
+        id: VmId,
+        /// The change.
+        change: VmChange,
+    },
+    /// Reports facts from inside a running guest.
+    ReportGuest {
+        /// The vm.
+        id: VmId,
+        /// The node that reports.
+        node: NodeId,
+        /// The run of the guest.
+        run: u64,
+        /// The facts.
+        report: GuestReport,
+    },
 }
 
 impl Change {
+    /// Returns the change that adds an image, with the lowest feature level that can express its boot mode.
+    pub fn add_image(image: Image, mode: BootMode) -> Self {
+        if mode == BootMode::default() { Self::AddImage(image) } else { Self::AddImageWithMode { image, mode } }
+    }
+
     /// Returns the lowest feature level whose releases can read this change.
     pub fn level(&self) -> FeatureLevel {
         match self {
@@ -264,6 +294,7 @@ impl Change {
             | Self::EndPrefetch { .. }
             | Self::Recover { .. } => FeatureLevel::FIRST,
             Self::RaiseLevel { level } => FeatureLevel::SECOND.max(*level),
+            Self::AddImageWithMode { .. } | Self::ChangeVm { .. } | Self::ReportGuest { .. } => FeatureLevel::SECOND,
         }
     }
 
@@ -283,6 +314,8 @@ impl Change {
             | Self::StartVm(_)
             | Self::StopVm { .. }
             | Self::RestartVm { .. }
+            | Self::AddImageWithMode { .. }
+            | Self::ChangeVm { .. }
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::InitCluster { .. }
             | Self::AdmitNode { .. }
@@ -300,6 +333,7 @@ impl Change {
             | Self::Prefetch { .. }
             | Self::EndPrefetch { .. }
             | Self::Recover { .. }
+            | Self::ReportGuest { .. }
             | Self::RaiseLevel { .. } => None,
         }
     }

@@ -6,7 +6,9 @@ use crate::limits::CONSENSUS_TIMEOUT_S;
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
     /// No leader was found or reached in time. As far as this node knows, nothing was written.
-    #[error("no leader could be reached within {CONSENSUS_TIMEOUT_S} s: fewer than a majority of the voters may be running ({reason})")]
+    #[error(
+        "no leader could be reached within {CONSENSUS_TIMEOUT_S} s: fewer than a majority of the voters may be running ({reason})"
+    )]
     NoLeader {
         /// Last observed problem.
         reason: String,

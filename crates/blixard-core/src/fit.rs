@@ -215,6 +215,14 @@ impl State {
         self.fit(node, vm, &load, None)
     }
 
+    /// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
+    /// that has shrunk can still be changed.
+    pub(crate) fn can_grow(&self, node: &Node, before: &Vm, after: &Vm) -> Result<(), RefusalReason> {
+        self.vms_on(node.id).filter(|other| other.id != after.id).try_for_each(|other| check_ports(after, other))?;
+        let more = after.spec.resources().minus(before.spec.resources());
+        check_resources(node.capacity.allocatable(), self.used_on(node.id), more)
+    }
+
     /// Checks that a node can carry a vm on top of a load, and returns the first reason against it. Reasons that users
     /// cannot change on this node are checked first, those that may change by themselves last.
     pub(crate) fn fit(
@@ -250,10 +258,7 @@ impl State {
             {
                 return Err(RefusalReason::AntiAffinity { group: group.clone(), vm: other.name.clone() });
             }
-            let collides = |port: &&PublishedPort| other.spec.publish.iter().any(|taken| taken.collides_with(port));
-            if let Some(port) = vm.spec.publish.iter().find(collides) {
-                return Err(RefusalReason::PortTaken { port: *port, vm: other.name.clone() });
-            }
+            check_ports(vm, other)?;
         }
         let holds_image = self.image_for(node, vm, is_reachable)?;
         check_resources(node.capacity.allocatable(), load.used, vm.spec.resources())?;
@@ -272,6 +277,14 @@ impl State {
         let can_provide =
             |id: &NodeId| is_reachable(id) && self.nodes.get(id).is_some_and(|holder| holder.shares_images);
         if image.holders.iter().any(can_provide) { Ok(false) } else { Err(RefusalReason::ImageNowhere) }
+    }
+}
+
+fn check_ports(vm: &Vm, other: &Vm) -> Result<(), RefusalReason> {
+    let collides = |port: &&PublishedPort| other.spec.publish.iter().any(|taken| taken.collides_with(port));
+    match vm.spec.publish.iter().find(collides) {
+        Some(port) => Err(RefusalReason::PortTaken { port: *port, vm: other.name.clone() }),
+        None => Ok(()),
     }
 }
 

@@ -27,11 +27,28 @@ struct Section {
 }
 
 /// All sections, in the order of a snapshot. New ones go to the end.
-const SECTIONS: &[Section] = &[Section {
-    name: "level",
-    encode: |state| unless_default(&state.level),
-    decode: |state, json| from_json(json).map(|level| state.level = level),
-}];
+const SECTIONS: &[Section] = &[
+    Section {
+        name: "level",
+        encode: |state| unless_default(&state.level),
+        decode: |state, json| from_json(json).map(|value| state.level = value),
+    },
+    Section {
+        name: "vm_options",
+        encode: |state| unless_default(&state.vm_options),
+        decode: |state, json| from_json(json).map(|value| state.vm_options = value),
+    },
+    Section {
+        name: "boot_modes",
+        encode: |state| unless_default(&state.boot_modes),
+        decode: |state, json| from_json(json).map(|value| state.boot_modes = value),
+    },
+    Section {
+        name: "guests",
+        encode: |state| unless_default(&state.guests),
+        decode: |state, json| from_json(json).map(|value| state.guests = value),
+    },
+];
 
 /// Error for an encoded command or state that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -53,7 +53,7 @@ pub enum LevelObstacle {
 impl FeatureLevel {
     /// Level of release 0.1.0, at which the log of every cluster begins.
     pub const FIRST: Self = Self(1);
-    /// Level of release 0.2.0, which brings format 2 of commands and snapshots.
+    /// Level of release 0.2.0, which brings format 2 of commands and snapshots, and changes of vms.
     pub const SECOND: Self = Self(2);
     /// Highest level that this release can read.
     pub const LATEST: Self = Self(FIRST_RELEASES.len() as u8);

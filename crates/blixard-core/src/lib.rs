@@ -38,6 +38,7 @@ mod renamed;
 mod schedule;
 mod state;
 mod vm;
+mod vm_options;
 mod zones;
 
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
@@ -76,6 +77,7 @@ pub use vm::{
     Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort, RestartPolicy, Seed, Strategy,
     Vm, VmName, VmPhase, VmSpec,
 };
+pub use vm_options::{BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange, VmOptions};
 pub use zones::Zone;
 
 // Names of release 0.1.0.

@@ -64,6 +64,10 @@ pub const OVERCOMMIT_PERCENT_MAX: u32 = 10_000;
 /// Length of a client's name and of an anti-affinity group, in characters.
 pub const WORD_CHARS_MAX: usize = 63;
 
+/// Length of a vm's description, in characters.
+pub const DESCRIPTION_CHARS_MAX: usize = 255;
+/// Addresses of one guest in the state. A guest with containers has many more, which are of no use outside of it.
+pub const GUEST_ADDRESSES_MAX: usize = 4;
 /// Published ports of one vm.
 pub const PUBLISH_MAX: usize = 64;
 /// Virtual processors of one vm in the state.
@@ -150,7 +154,7 @@ pub(crate) fn at_most(what: &str, count: usize, max: usize) -> Checked {
     if count <= max { Ok(()) } else { invalid(format!("{count} {what} are too many; at most {max} are allowed")) }
 }
 
-fn labels(labels: &BTreeMap<String, String>) -> Checked {
+pub(crate) fn labels(labels: &BTreeMap<String, String>) -> Checked {
     at_most("labels", labels.len(), LABELS_MAX)?;
     for (key, value) in labels {
         word("a label's key", key, LABEL_KEY_CHARS_MAX)?;
@@ -282,6 +286,10 @@ pub(crate) fn spec(spec: &VmSpec, image: &Image) -> Checked {
         word("the anti-affinity group", group, WORD_CHARS_MAX)?;
     }
     Ok(())
+}
+
+pub(crate) fn description(text: &str) -> Checked {
+    if text.is_empty() { Ok(()) } else { word("the description", text, DESCRIPTION_CHARS_MAX) }
 }
 
 fn publish(ports: &[PublishedPort]) -> Checked {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Audit, BootRecord, Client, ClusterId, DocumentsSecret, EndpointId, FeatureLevel, History, Image, ImageId,
-    ImageName, LogPosition, Node, NodeId, Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId,
-    Vm, VmId, VmName,
+    Audit, BootMode, BootRecord, Client, ClusterId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, GuestSize,
+    History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Outcome, Prefetch, RequestKey, Resources, Settings,
+    Starts, Token, TokenId, Vm, VmId, VmName, VmOptions,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -49,6 +49,15 @@ pub struct State {
     /// Feature level. This field and all later ones are sections of a snapshot: see `format.rs`.
     #[serde(skip)]
     pub level: FeatureLevel,
+    /// Options of the vms that do not have the default ones.
+    #[serde(skip)]
+    pub vm_options: BTreeMap<VmId, VmOptions>,
+    /// Boot modes of the images that do not have the default one.
+    #[serde(skip)]
+    pub boot_modes: BTreeMap<ImageId, BootMode>,
+    /// Reports from inside running guests.
+    #[serde(skip)]
+    pub guests: BTreeMap<VmId, GuestReport>,
 }
 
 impl State {
@@ -80,5 +89,38 @@ impl State {
     /// Returns the vms that pin an image.
     pub fn vms_using(&self, image: ImageId) -> impl Iterator<Item = &Vm> {
         self.vms.values().filter(move |vm| vm.spec.image == image)
+    }
+
+    /// Returns the options of a vm.
+    pub fn options_of(&self, vm: &Vm) -> VmOptions {
+        self.vm_options.get(&vm.id).cloned().unwrap_or_default()
+    }
+
+    /// Returns the way in which an image boots.
+    pub fn boot_mode_of_image(&self, image: ImageId) -> BootMode {
+        self.boot_modes.get(&image).copied().unwrap_or_default()
+    }
+
+    /// Returns the way in which a vm boots: as its user has chosen, otherwise as its image does.
+    pub fn boot_mode(&self, vm: &Vm) -> BootMode {
+        let (image, options) = (self.boot_mode_of_image(vm.spec.image), self.vm_options.get(&vm.id));
+        BootMode {
+            firmware: options.and_then(|options| options.firmware).unwrap_or(image.firmware),
+            cdrom: image.cdrom || options.is_some_and(|options| options.cdrom),
+        }
+    }
+
+    /// Returns the size that a vm's guest has in a run.
+    pub fn size_in_run(&self, vm: &Vm, run: u64) -> GuestSize {
+        match self.vm_options.get(&vm.id).and_then(|options| options.resize) {
+            Some(resize) if run <= resize.last_run => resize.from,
+            Some(resize) => resize.to,
+            None => GuestSize { vcpus: vm.spec.vcpus, memory_mib: vm.spec.memory_mib },
+        }
+    }
+
+    /// Returns the size that the user has last asked for.
+    pub fn wanted_size(&self, vm: &Vm) -> GuestSize {
+        self.size_in_run(vm, u64::MAX)
     }
 }

@@ -147,7 +147,7 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Specification of a vm. It does not change after the vm is created.
+/// Specification of a vm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
     /// Image of the vm, pinned by hash.

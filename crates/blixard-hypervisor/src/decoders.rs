@@ -6,7 +6,7 @@
 use std::io::Cursor;
 
 use crate::disk::qcow2::Flaw;
-use crate::disk::{inspect, kernel};
+use crate::disk::{boot, inspect, kernel};
 use crate::guard;
 use crate::qmp;
 
@@ -19,6 +19,7 @@ fn message(flaw: Flaw) -> String {
 
 /// Decodes a disk image, qcow2 or raw.
 pub fn disk(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    boot::decode(bytes);
     inspect::inspect_content(&mut Cursor::new(bytes), bytes.len() as u64).map(|_| vec![]).map_err(message)
 }
 
@@ -35,4 +36,12 @@ pub fn monitor(bytes: &[u8]) -> Result<Vec<u8>, String> {
 /// Decodes one order line for a guard.
 pub fn order(bytes: &[u8]) -> Result<Vec<u8>, String> {
     guard::reread_order(bytes).map_err(|error| error.to_string())
+}
+
+/// Decodes the answer of a guest agent about its interfaces, and the status of cloud-init after it.
+pub fn guest_agent(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let values: Result<Vec<_>, _> = serde_json::Deserializer::from_slice(bytes).into_iter().take(2).collect();
+    let values = values.map_err(|error| error.to_string())?;
+    crate::qemu::guest_agent::facts_of(values.first().ok_or("there is no answer")?, values.get(1));
+    Ok(vec![])
 }

@@ -1,12 +1,14 @@
 //! Interface of every driver, and its errors.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use crate::equipment::{Equipment, GuestFacts, TunnelEnd};
 use crate::log::{LogChunk, LogPosition, LogSpan};
 use crate::observed::ObservedVm;
-use crate::spec::{LaunchSpec, SpecError};
+use crate::spec::{LaunchSpec, PortForward, SpecError};
 
 /// Runs vms on this host. Every call blocks. Threads can share a driver.
 pub trait Driver: Send + Sync {
@@ -14,6 +16,27 @@ pub trait Driver: Send + Sync {
     /// `(epoch, run)` that already runs succeeds and changes nothing; a run that has ended is restarted. A failed
     /// launch leaves no process behind. It keeps the vm's disk and log.
     fn launch(&self, spec: &LaunchSpec) -> Result<(), LaunchError>;
+
+    /// Launches like [`launch`](Driver::launch), with additions. The default is for drivers without real guests.
+    fn launch_with(&self, spec: &LaunchSpec, _equipment: &Equipment) -> Result<(), LaunchError> {
+        self.launch(spec)
+    }
+
+    /// Publishes exactly these ports of a running vm, and grows its disk to this size. Does nothing for what already
+    /// holds, so the call can be repeated after a failure.
+    fn adjust(&self, _vm: &str, _publish: &[PortForward], _disk_bytes: Option<u64>) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Returns a connected stream socket into a running vm. A port on which the guest does not listen closes it.
+    fn tunnel(&self, _vm: &str, _end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Asks the agent in a running guest for facts. Returns none while the guest runs no agent.
+    fn guest_facts(&self, _vm: &str) -> Result<Option<GuestFacts>, GuestError> {
+        Ok(None)
+    }
 
     /// Asks the guest to shut down, and forces it off after `timeout`. Returns when the guard has accepted the order;
     /// the guard carries it out even if this process ends. A second call can only shorten the timeout. Succeeds for a
@@ -191,6 +214,24 @@ pub enum ConsoleError {
     /// The guard does not answer.
     #[error("connect to the console")]
     Connect(#[source] io::Error),
+}
+
+/// Reason why a running vm cannot be reached or changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum GuestError {
+    /// The vm does not run on this host.
+    #[error("the vm does not run")]
+    NotRunning,
+    /// The driver has no real guests.
+    #[error("the hypervisor of this node runs no real guests")]
+    Unsupported,
+    /// The vm was launched without the device that is needed.
+    #[error("{0}")]
+    NeedsRestart(&'static str),
+    /// The hypervisor or the guest refused, or did not answer.
+    #[error(transparent)]
+    Failed(#[from] io::Error),
 }
 
 /// Reason why a log could not be read.

@@ -5,9 +5,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -18,11 +19,16 @@ use crate::spec::LaunchSpec;
 
 /// Maximum size of a record. A spec with the largest seed, escaped, stays well below it.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
+/// Time limit for connecting to a socket of a guard or hypervisor.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) const DISK_FILE: &str = "disk.qcow2";
 pub(crate) const SEED_FILE: &str = "seed.img";
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
+pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
+pub(crate) const AGENT_SOCKET: &str = "agent.sock";
+pub(crate) const VARIABLES_FILE: &str = "uefi-vars.fd";
 const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
@@ -68,6 +74,9 @@ pub(crate) struct Plan {
     /// Files that the hypervisor inherits, from descriptor [`FIRST_FILE_FD`] on.
     #[serde(default)]
     pub(crate) files: Vec<InheritedFile>,
+    /// Names of sockets in the vm's folder on which the hypervisor listens. It inherits them after the files.
+    #[serde(default)]
+    pub(crate) sockets: Vec<String>,
     pub(crate) accelerator: Accelerator,
     /// Control group that the guard enters before it starts the hypervisor, or the reason why there is none.
     pub(crate) group: Result<PathBuf, String>,
@@ -188,7 +197,9 @@ impl Folder {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        for file in [GUARD_FILE, PLAN_FILE, CONTROL_SOCKET, CONSOLE_SOCKET, GUARD_STDERR_FILE] {
+        for file in
+            [GUARD_FILE, PLAN_FILE, CONTROL_SOCKET, CONSOLE_SOCKET, MONITOR_SOCKET, AGENT_SOCKET, GUARD_STDERR_FILE]
+        {
             match fs::remove_file(self.path.join(file)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -225,7 +236,14 @@ impl Folder {
     pub(crate) fn connect(&self, socket: &str) -> io::Result<UnixStream> {
         let dir = File::open(&self.path)?;
         let fd = std::os::fd::AsRawFd::as_raw_fd(&dir);
-        UnixStream::connect(format!("/proc/self/fd/{fd}/{socket}"))
+        let address = UnixAddr::new(format!("/proc/self/fd/{fd}/{socket}").as_str())?;
+        let stream = nix::sys::socket::socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+        let stream = UnixStream::from(stream);
+        // This limits the wait for a listener whose queue is full.
+        stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
+        nix::sys::socket::connect(std::os::fd::AsRawFd::as_raw_fd(&stream), &address)?;
+        stream.set_write_timeout(None)?;
+        Ok(stream)
     }
 
     /// Creates the file for the guard's standard error, which stays empty unless the guard panics.

@@ -2,7 +2,7 @@
 //!
 //! This crate owns the hypervisor processes of a host and the folders of their vms. It also reports facts about the
 //! host: its sizes, its accelerator, and whether a file can be booted. All calls block. The crate has no async runtime
-//! and opens no network connection. It knows nothing of clusters, image catalogs or placements; `epoch` and `run` are
+//! and connects to nothing but its own guests. It knows nothing of clusters, image catalogs or placements; `epoch` and `run` are
 //! numbers that only rise. It never starts a vm by itself: a run that has ended stays ended until the caller launches
 //! the next one.
 //!
@@ -22,7 +22,8 @@
 //! node ──launch──> guard ──owns──> qemu          the guard has a session of its own and outlives the node
 //!   │                │  └─ monitor and serial console: private socket pairs
 //!   ├─ control.sock ─┤     one JSON order per line: stop, kill, settle
-//!   └─ console.sock ─┘     raw bytes, several viewers
+//!   ├─ console.sock ─┘     raw bytes, several viewers
+//!   └─ monitor.sock, agent.sock ──> qemu         tunnels and live changes; the agent in the guest
 //! ```
 //!
 //! A guard is this same program started again (see [`guard::run`]). If it dies, the kernel kills its hypervisor, so no
@@ -44,6 +45,8 @@
 //! | `seed.img` | driver | cloud-init's NoCloud seed |
 //! | `console-<position>.log` | guard | the console log, two files of 2 MiB at most |
 //! | `control.sock`, `console.sock` | guard | its listening sockets |
+//! | `monitor.sock`, `agent.sock` | guard | listening sockets that it passes to the hypervisor |
+//! | `uefi-vars.fd` | driver, then the guest | variables of the UEFI firmware |
 //! | `lock` | guard | a file lock held while the guard lives: a vm never has two guards |
 //! | `guard.stderr` | guard | panic messages, otherwise empty |
 //!
@@ -72,6 +75,7 @@ mod confinement;
 pub mod decoders;
 mod disk;
 mod driver;
+mod equipment;
 mod fake;
 mod folder;
 pub mod guard;
@@ -88,10 +92,14 @@ mod root;
 mod seed;
 mod spec;
 
-pub use disk::{DiskFacts, InspectError, KernelFormat, inspect_disk, inspect_kernel, unpack_disk};
-pub use driver::{
-    Capabilities, ConsoleError, Driver, LaunchError, ListError, LogError, RemoveError, SettleError, StopError,
+pub use disk::{
+    BootNeeds, DiskFacts, InspectError, KernelFormat, inspect_boot, inspect_disk, inspect_kernel, unpack_disk,
 };
+pub use driver::{
+    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
+    StopError,
+};
+pub use equipment::{Equipment, GuestFacts, TunnelEnd};
 pub use fake::{FakeDriver, FakeScript};
 pub use host::{HostFacts, probe, probe_kvm, probe_limits};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};

@@ -14,12 +14,17 @@ const SEED_BYTES: usize = 1 << 20;
 /// Volume id of the file system. cloud-init finds the disk by its label, and a fixed id gives equal seeds equal bytes.
 const VOLUME_ID: u32 = 0x0b11_a4d0;
 
-/// Writes the seed disk to `path`.
-pub(crate) fn write(path: &Path, seed: &Seed) -> io::Result<()> {
-    replace_file(path, &disk(seed)?)
+/// Address that connections from the host's loopback interface have in the guest.
+const HOST_IN_GUEST: &str = "10.0.2.2";
+/// Script that installs the guest agent at the first boot.
+const AGENT_SCRIPT: &str = include_str!("install-guest-agent.sh");
+
+/// Writes the seed disk to `path`. See [`Equipment::login_authority`](crate::Equipment::login_authority) for `authority`.
+pub(crate) fn write(path: &Path, seed: &Seed, authority: Option<&str>) -> io::Result<()> {
+    replace_file(path, &disk(seed, authority)?)
 }
 
-fn disk(seed: &Seed) -> io::Result<Vec<u8>> {
+fn disk(seed: &Seed, authority: Option<&str>) -> io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; SEED_BYTES]);
     let options = fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     ").volume_id(VOLUME_ID);
     fatfs::format_volume(&mut disk, options)?;
@@ -29,12 +34,15 @@ fn disk(seed: &Seed) -> io::Result<Vec<u8>> {
         root.create_file("meta-data")?.write_all(meta_data(seed).as_bytes())?;
         // NoCloud ignores a disk without this file.
         let user_data = seed.user_data.as_deref().unwrap_or("#cloud-config\n{}\n");
-        if may_hide_files(user_data) && !seed.files.is_empty() {
-            root.create_file("user-data")?.write_all(with_files(user_data, seed).as_bytes())?;
-        } else {
-            root.create_file("user-data")?.write_all(user_data.as_bytes())?;
-            if !seed.files.is_empty() {
-                root.create_file("vendor-data")?.write_all(files_config(seed).as_bytes())?;
+        match files_config(seed, authority) {
+            Some(files) if may_hide_files(user_data) => {
+                root.create_file("user-data")?.write_all(with_files(user_data, &files).as_bytes())?;
+            }
+            files => {
+                root.create_file("user-data")?.write_all(user_data.as_bytes())?;
+                if let Some(files) = files {
+                    root.create_file("vendor-data")?.write_all(files.as_bytes())?;
+                }
             }
         }
     }
@@ -67,15 +75,23 @@ fn is_mime(user_data: &str) -> bool {
 
 /// Returns the files as a cloud-init configuration. It goes into the vendor data if the user data allows that, so that
 /// the user data stays unchanged.
-fn files_config(seed: &Seed) -> String {
+fn files_config(seed: &Seed, authority: Option<&str>) -> Option<String> {
     let file = |file: &SeedFile| json!({ "path": file.path, "encoding": "b64", "content": file.content_base64 });
-    let files: Vec<_> = seed.files.iter().map(file).collect();
+    let mut files: Vec<_> = seed.files.iter().map(file).collect();
+    if let Some(authority) = authority {
+        let line = format!("\ncert-authority,from=\"{HOST_IN_GUEST}\" {authority}\n");
+        files.push(
+            json!({ "path": "/root/.ssh/authorized_keys", "content": line, "append": true, "permissions": "0600" }),
+        );
+        let script = "/var/lib/cloud/scripts/per-instance/blixard-guest-agent";
+        files.push(json!({ "path": script, "content": AGENT_SCRIPT, "permissions": "0755" }));
+    }
     let config = json!({ "write_files": files, "merge_how": "dict(no_replace,recurse_list)+list(append)+str()" });
-    format!("#cloud-config\n{config}\n")
+    (!files.is_empty()).then(|| format!("#cloud-config\n{config}\n"))
 }
 
 /// Combines the user data and the files as two parts of one MIME message. cloud-init joins their lists.
-fn with_files(user_data: &str, seed: &Seed) -> String {
+fn with_files(user_data: &str, files: &str) -> String {
     let mut boundary = "part".to_owned();
     while user_data.contains(&boundary) {
         boundary.push('=');
@@ -87,7 +103,7 @@ fn with_files(user_data: &str, seed: &Seed) -> String {
     };
     // A MIME message has its own headers.
     let own = if is_mime(user_data) { format!("{user_data}\n") } else { encoded(user_data) };
-    let files = encoded(&files_config(seed));
+    let files = encoded(files);
     format!(
         "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{boundary}\"\n\n\
          --{boundary}\n{own}--{boundary}\n{files}--{boundary}--\n"
@@ -118,7 +134,7 @@ mod tests {
         let own = "#cloud-config\nwrite_files:\n- {path: /etc/grüße, content: a}\n";
         let files = vec![SeedFile { path: "/etc/app.conf".into(), content_base64: "bGV2ZWwgPSAz".into() }];
         let seed = Seed { user_data: Some(own.into()), files, ..Seed::default() };
-        let volume = open(disk(&seed).unwrap());
+        let volume = open(disk(&seed, None).unwrap());
         let message = read(&volume, "user-data");
         let parts: Vec<&str> = message.split("--part\n").skip(1).collect();
         let decoded = |part: &str| {
@@ -134,7 +150,7 @@ mod tests {
         // A multipart message becomes one part of the new message.
         let own =
             format!("Content-Type: multipart/mixed; boundary=\"part\"\nMIME-Version: 1.0\n\n--part\n\n{own}\n--part--");
-        let message = with_files(&own, &seed);
+        let message = with_files(&own, &files_config(&seed, None).unwrap());
         assert!(message.contains("boundary=\"part=\"\n\n--part=\nContent-Type: multipart/mixed"), "{message}");
     }
 
@@ -149,8 +165,8 @@ mod tests {
         for own in [mime.as_str(), "#cloud-config\nvendor_data: {enabled: false}\n", "#cloud-config-archive\n- a: b\n"]
         {
             let seed = Seed { user_data: Some(own.into()), files: files.clone(), ..Seed::default() };
-            let volume = open(disk(&seed).unwrap());
-            assert_eq!(read(&volume, "user-data"), with_files(own, &seed));
+            let volume = open(disk(&seed, None).unwrap());
+            assert_eq!(read(&volume, "user-data"), with_files(own, &files_config(&seed, None).unwrap()));
             assert!(volume.root_dir().open_file("vendor-data").is_err(), "{own}");
         }
     }
@@ -170,7 +186,7 @@ mod tests {
                 },
             ],
         };
-        let bytes = disk(&seed).unwrap();
+        let bytes = disk(&seed, None).unwrap();
         let volume = open(bytes);
         assert_eq!(volume.volume_label(), "CIDATA");
         let read = |name: &str| read(&volume, name);

@@ -48,7 +48,7 @@ pub struct LaunchSpec {
     /// Kernel or disk that the guest boots from.
     pub boot: Boot,
     /// Size of the vm's own disk in bytes, at least the size of its base. If absent, the disk has the size of its base,
-    /// and a vm without a base has no disk. The size is fixed when the disk is created.
+    /// and a vm without a base has no disk. An existing disk can grow, but not shrink.
     pub disk_bytes: Option<u64>,
     /// First-boot configuration for cloud-init, offered as a second, read-only disk.
     pub seed: Option<Seed>,

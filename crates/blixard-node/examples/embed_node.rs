@@ -12,11 +12,11 @@
 use std::path::Path;
 
 use anyhow::Result;
-use blixard_node::Node;
 use blixard_api::Client;
+use blixard_api::user::UserState;
+use blixard_node::Node;
 use blixard_node::config::{HypervisorKind, Layers, NodeConfig};
 use blixard_node::transport::Registry;
-use blixard_api::user::UserState;
 
 #[tokio::main]
 async fn main() -> Result<()> {

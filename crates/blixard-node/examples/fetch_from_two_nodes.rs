@@ -13,12 +13,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+use blixard_api::user::UserState;
+use blixard_api::{AddImage, Client, ImageSource, PeerBytesView, SetLimits};
 use blixard_core::NodeId;
 use blixard_node::Node;
-use blixard_api::{AddImage, Client, ImageSource, PeerBytesView, SetLimits};
 use blixard_node::config::{HypervisorKind, Layers, NodeConfig};
 use blixard_node::transport::Registry;
-use blixard_api::user::UserState;
 use bytes::Bytes;
 
 #[tokio::main]

@@ -13,10 +13,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use blixard_node::Node;
-use blixard_api::{AddImage, Client, CreateVm, ImageSource, Target};
-use blixard_node::config::{HypervisorKind, Layers};
 use blixard_api::user::UserState;
+use blixard_api::{AddImage, Client, CreateVm, ImageSource, Target};
+use blixard_node::Node;
+use blixard_node::config::{HypervisorKind, Layers};
 use bytes::Bytes;
 
 #[tokio::main]

@@ -13,11 +13,11 @@ use std::path::Path;
 use std::pin::pin;
 
 use anyhow::{Context, Result};
-use blixard_node::Node;
+use blixard_api::user::UserState;
 use blixard_api::{Client, CreateDocumentShare};
+use blixard_node::Node;
 use blixard_node::config::{HypervisorKind, Layers};
 use blixard_node::transport::Registry;
-use blixard_api::user::UserState;
 use bytes::Bytes;
 use futures::StreamExt;
 

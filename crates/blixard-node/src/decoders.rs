@@ -13,7 +13,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use blixard_api::bootstrap::Bootstrap;
 use crate::api::join::{JoinReply, JoinRequest};
 use crate::api::server::extract;
 use crate::api::{
@@ -23,6 +22,7 @@ use crate::catalogs::PublishedImage;
 use crate::config::Layers;
 use crate::documents::{self, DocumentTicket};
 use crate::shares::{self, Listing, ShareTicket};
+use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::GroupView;
 use blixard_runtime::trace::TraceContext;
 use blixard_transport::http::{Caller, serve_stream};

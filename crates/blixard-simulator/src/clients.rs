@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{ConsensusError, Actor, Change, Client, ClientRole, Command, ContentHash, EndpointId, Outcome, RequestId, RequestKey, RestartPolicy, Seed, Settings, Strategy, UnixMs, VmId, VmSpec};
+use blixard_core::{
+    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, EndpointId, Outcome, RequestId,
+    RequestKey, RestartPolicy, Seed, Settings, Strategy, UnixMs, VmId, VmSpec,
+};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 

@@ -98,6 +98,11 @@ where
 pub async fn send(connection: &Connection, request: Request<Body>) -> anyhow::Result<Response<Incoming>> {
     let exchange = async {
         let (send, recv) = connection.open_bi().await.context("open stream")?;
+        if request.headers().contains_key(http::header::UPGRADE) {
+            // A connection closes with its last handle, and drops what it has not delivered. This future is one more
+            // handle until the peer has received the whole stream.
+            tokio::spawn(send.stopped());
+        }
         let (mut sender, driver) = hyper::client::conn::http1::Builder::new()
             .max_buf_size(HEAD_BYTES_MAX)
             .handshake(TokioIo::new(tokio::io::join(recv, LenientSend::new(send))))
@@ -166,5 +171,36 @@ mod tests {
         drop((first, second));
         assert!(requests.of(one).try_acquire().is_ok());
         assert!(requests.keys.lock().is_ok_and(|keys| keys.len() <= 2), "keys without connections are still stored");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_upgraded_stream_is_delivered_after_its_connection_is_dropped() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        const BYTES: usize = 1 << 20;
+        let open = async || {
+            let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
+            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+        };
+        let (client, node) = (open().await, open().await);
+        node.access().set_members([client.id()]);
+        let (report, mut received) = tokio::sync::mpsc::channel(1);
+        let app = axum::Router::new().fallback(async move |request: Request<Body>| {
+            tokio::spawn(async move {
+                let mut stream = TokioIo::new(hyper::upgrade::on(request).await.unwrap());
+                report.send(stream.read_to_end(&mut Vec::new()).await.ok()).await.unwrap();
+            });
+            (http::StatusCode::SWITCHING_PROTOCOLS, [("connection", "upgrade"), ("upgrade", "test")])
+        });
+        node.serve(vec![(Protocol::Peer, handler(move |connection| serve(Requests::new(1), connection, app.clone())))]);
+        let connection = client.dial(&node.address(), Protocol::Peer).await.unwrap();
+        let request = Request::get("/").header("connection", "upgrade").header("upgrade", "test");
+        let answer = send(&connection, request.body(Body::empty()).unwrap()).await.unwrap();
+        let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
+        stream.write_all(&vec![7; BYTES]).await.unwrap();
+        stream.shutdown().await.unwrap();
+        drop((stream, connection));
+        assert_eq!(received.recv().await.unwrap(), Some(BYTES));
+        client.close().await;
+        node.close().await;
     }
 }

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use blixard_node::Damage;
-use blixard_api::{ClientError, FaultKind};
 use blixard_api::user::UserState;
+use blixard_api::{ClientError, FaultKind};
+use blixard_node::Damage;
 
 /// Exit codes and their meanings. The program's help prints this table, and scripts may rely on it.
 pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
@@ -164,8 +164,8 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use anyhow::Context;
-    use blixard_core::EndpointId;
     use blixard_api::Fault;
+    use blixard_core::EndpointId;
 
     use super::*;
 

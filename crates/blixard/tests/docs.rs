@@ -119,7 +119,7 @@ fn commands(line: &str) -> Vec<Vec<String>> {
     outer += rest;
     let mut words = Vec::new();
     for word in shell_words(&outer) {
-        if matches!(word.as_str(), "|" | "&&" | ";" | ">" | "&" | "#") {
+        if matches!(word.as_str(), "|" | "&&" | ";" | ">" | ">>" | "&" | "#") {
             found.extend(own_arguments(&words));
             words.clear();
             if word == "#" {
@@ -169,6 +169,8 @@ fn usage_error(command: &CommandLine) -> Option<String> {
         _ => word.clone(),
     };
     let mut arguments: Vec<String> = command.words.iter().map(filled).collect();
+    // The words after `--` are a command for a guest, so all added flags go before them.
+    let for_guest = arguments.split_off(arguments.iter().position(|word| word == "--").unwrap_or(arguments.len()));
     arguments.push("--help".to_owned());
     // The program prints help only if it accepted all words before `--help`.
     let help_output = run(&arguments, &[]);
@@ -190,6 +192,7 @@ fn usage_error(command: &CommandLine) -> Option<String> {
         if !verb.is_some_and(|verb| COMMANDS_WITHOUT_NODE.contains(&verb.as_str())) {
             arguments.extend(["--addr".to_owned(), "nowhere".to_owned()]);
         }
+        arguments.extend(for_guest);
         let output = text(&run(&arguments, &[]).stderr);
         return output.contains("Usage:").then_some(output);
     }

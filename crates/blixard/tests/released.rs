@@ -49,7 +49,12 @@ fn read(file: &str) -> Vec<(String, Promises)> {
 fn broken(subject: &str, released: &Promises, today: &Promises) -> Vec<String> {
     let is_requirement = |promise: &&String| promise.starts_with(REQUIRED);
     let missing = released.difference(today).filter(|promise| !is_requirement(promise));
-    let was_required_once = |promise: &&String| released.contains(promise.trim_end_matches("..."));
+    // A command may stop requiring a flag. Flags come first in its usage line.
+    let was_required_once = |promise: &&String| {
+        let rest = promise.trim_end_matches("...").trim_start_matches(REQUIRED);
+        let mut before = released.iter().filter_map(|promise| promise.strip_prefix(REQUIRED));
+        before.any(|before| before == rest || before.starts_with("--") && before.splitn(3, ' ').nth(2) == Some(rest))
+    };
     let added = today.difference(released).filter(|promise| is_requirement(promise) && !was_required_once(promise));
     let missing = missing.map(|promise| format!("{subject}: missing: {promise}"));
     missing.chain(added.map(|promise| format!("{subject}: newly {promise}"))).collect()
@@ -91,6 +96,8 @@ fn broken_promises_are_found() {
     let today = promises("--force; --node <NODE>; required <NAME> <NODE>");
     assert_eq!(broken("vm", &released, &today), ["vm: missing: --node <N>", "vm: newly required <NAME> <NODE>"]);
     assert!(broken("vm", &released, &promises("--all; --force; --node <N>")).is_empty());
+    let (with_flag, without) = (promises("required --image <NAME> <NAME>"), promises("required <NAME>"));
+    assert_eq!((broken("vm", &with_flag, &without).len(), broken("vm", &without, &with_flag).len()), (0, 1));
 }
 
 fn help(arguments: &[&str]) -> String {

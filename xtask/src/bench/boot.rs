@@ -23,7 +23,12 @@ const VM: &str = "probe";
 /// Longest time that a cluster may add to the boot of QEMU itself, in milliseconds.
 const GOAL_MS: f64 = 100.0;
 /// Guard's sockets in QEMU's arguments, and their replacements in the bare run.
-const CHARDEVS: &[(&str, &str)] = &[("id=monitor0", "null,id=monitor0"), ("id=serial0", "stdio,id=serial0,signal=off")];
+const CHARDEVS: &[(&str, &str)] = &[
+    ("id=monitor0", "null,id=monitor0"),
+    ("id=serial0", "stdio,id=serial0,signal=off"),
+    ("id=monitor1", "null,id=monitor1"),
+    ("id=agent0", "null,id=agent0"),
+];
 /// Prefixes of descriptors in QEMU's arguments: for a file that QEMU opens again, and for the file of a disk.
 const DESCRIPTORS: [&str; 2] = ["/proc/self/fd/", "/dev/fdset/"];
 /// Option that passes a descriptor to QEMU. The set has the same number as the descriptor.
@@ -206,10 +211,10 @@ mod tests {
 
     #[test]
     fn only_descriptors_and_sockets_of_the_guard_are_replaced() {
-        let line = "qemu -m 256M -kernel /proc/self/fd/100 -add-fd fd=101,set=101 -blockdev {/dev/fdset/101} -chardev socket,id=monitor0,fd=0 -chardev socket,id=serial0,fd=1 -serial chardev:serial0";
+        let line = "qemu -m 256M -kernel /proc/self/fd/100 -add-fd fd=101,set=101 -blockdev {/dev/fdset/101} -chardev socket,id=monitor0,fd=0 -chardev socket,id=serial0,fd=1 -chardev socket,id=monitor1,fd=102 -chardev socket,id=agent0,fd=103";
         let files = ["/vmlinuz".into(), "/seed".into()];
         let words = bare_arguments(line.split(' '), &files).unwrap().join(" ");
-        let expected = "qemu -m 256M -kernel /vmlinuz -blockdev {/seed} -chardev null,id=monitor0 -chardev stdio,id=serial0,signal=off -serial chardev:serial0";
+        let expected = "qemu -m 256M -kernel /vmlinuz -blockdev {/seed} -chardev null,id=monitor0 -chardev stdio,id=serial0,signal=off -chardev null,id=monitor1 -chardev null,id=agent0";
         assert_eq!(words, expected);
         assert!(bare_arguments("qemu -serial stdio".split(' '), &[]).is_err());
         assert!(bare_arguments(std::iter::empty(), &[]).is_err());

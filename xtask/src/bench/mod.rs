@@ -3,6 +3,7 @@
 //! Each benchmark runs real nodes through [`crate::cluster`], prints a table, and writes the samples to
 //! `target/bench/NAME.json`. Results of different machines or build profiles are not comparable.
 
+mod access;
 mod away;
 mod boot;
 mod comparators;
@@ -99,6 +100,11 @@ const BENCHES: &[Bench] = &[
         name: "boot",
         about: "from `vm create` to the guest's ready line, compared with bare QEMU",
         run: boot::run,
+    },
+    Bench {
+        name: "access",
+        about: "keystrokes and `vm cp` through two nodes, compared with ssh and scp to a published port; needs root",
+        run: access::run,
     },
     Bench {
         name: "transfer",

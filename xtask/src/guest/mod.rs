@@ -12,6 +12,7 @@
 //! `files/rc` defines the behaviour of the guest and the lines that it prints. `boot_check` tests them.
 
 mod boot_check;
+pub(crate) mod cloud;
 mod cpio;
 mod disk;
 mod initramfs;
@@ -146,7 +147,7 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     let _ = fs::remove_file(folder.join(RECORD));
     publish(folder, KERNEL, &image)?;
     publish(folder, INITRD, &initrd)?;
-    disk::make(&packages.root, &image, &initrd, &folder.join(DISK)).context("build the disk image")?;
+    disk::make(&packages.root, &image, &initrd, None, &folder.join(DISK)).context("build the disk image")?;
     let mut outputs = Vec::new();
     for name in [KERNEL, INITRD, DISK] {
         outputs.push(Output { name: name.to_owned(), bytes: fs::metadata(folder.join(name))?.len() });

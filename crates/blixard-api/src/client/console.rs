@@ -19,9 +19,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{sleep, timeout};
 
 use super::{Client, ClientError, unreachable};
-use crate::headers::CONSOLE_UPGRADE;
 use crate::console::{ConsolePosition, ConsoleQuery, bytes_after};
 use crate::fault::FaultKind;
+use crate::headers::CONSOLE_UPGRADE;
 
 /// Most bytes of input that are kept for sending them again. This is more than can be in flight.
 const KEPT_INPUT_BYTES_MAX: usize = 1 << 20;

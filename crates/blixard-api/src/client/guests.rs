@@ -1,15 +1,23 @@
-//! Requests for the console logs of vms.
+//! Requests that reach the guests of vms: console logs, tunnels, logins and live changes.
 
 use std::io;
 
 use anyhow::anyhow;
-use blixard_core::{VmId, VmName};
+use axum::body::Body;
+use blixard_core::{VmChange, VmId, VmName};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use http::{Method, Request, header};
+use hyper_util::rt::TokioIo;
 
-use super::{Client, ClientError, bytes_of};
-use crate::headers::{LOG_POSITION_HEADER, VM_HEADER};
+use super::{ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachable};
+use crate::headers::{LOG_POSITION_HEADER, TUNNEL_UPGRADE, VM_HEADER};
+use crate::views::{LogIn, LoginView, VmView};
+use blixard_transport::Protocol;
+
+/// Stream of bytes to and from a guest.
+pub type Tunnel = TokioIo<hyper::upgrade::Upgraded>;
 
 /// Position in a vm's console log at which a response begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +40,61 @@ pub struct VmLog {
 }
 
 impl Client {
+    /// Changes a vm. Its node then applies to a running guest what it can.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn change_vm(&self, name: &VmName, change: &VmChange) -> Result<VmView, ClientError> {
+        self.call(Method::POST, &format!("/v1/vms/{name}/change"), Some(change)).await
+    }
+
+    /// Returns when the running guest has the ports and the disk size of its vm.
+    ///
+    /// # Errors
+    /// With the reason why it does not.
+    pub async fn adjust_vm(&self, name: &VmName) -> Result<(), ClientError> {
+        self.call(Method::POST, &format!("/v1/vms/{name}/adjust"), None::<&()>).await
+    }
+
+    /// Returns a certificate with which a key logs in to the guest.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn log_in(&self, name: &VmName, request: &LogIn) -> Result<LoginView, ClientError> {
+        self.call(Method::POST, &format!("/v1/vms/{name}/login"), Some(request)).await
+    }
+
+    /// Connects to a TCP port of the guest. If the guest does not listen there, the tunnel ends without data.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn tunnel_to_port(&self, name: &VmName, port: u16) -> Result<Tunnel, ClientError> {
+        self.tunnel(&format!("/v1/vms/{name}/tunnel?port={port}")).await
+    }
+
+    /// Connects to the guest's screen. The tunnel carries the VNC protocol.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn tunnel_to_screen(&self, name: &VmName) -> Result<Tunnel, ClientError> {
+        self.tunnel(&format!("/v1/vms/{name}/screen")).await
+    }
+
+    /// Opens a tunnel on a connection of its own, so that one whose reader pauses delays no other.
+    async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
+        let open = || async {
+            let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
+            let connection = self.transport.dial_known(node, Protocol::Api).await.map_err(unreachable)?;
+            let request = Request::get(path).header(header::HOST, "blixard").header(header::CONNECTION, "upgrade");
+            let request = request.header(header::UPGRADE, TUNNEL_UPGRADE).body(Body::empty()).map_err(unreachable)?;
+            let answer = answer_of(self.send_on(&connection, request).await?).await?;
+            let stream = hyper::upgrade::on(answer).await.map_err(|error| ClientError::Lost(error.into()))?;
+            Ok(TokioIo::new(stream))
+        };
+        let late = |_| ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
+        tokio::time::timeout(ANSWER_TIMEOUT, self.retry_while_busy(open)).await.map_err(late)?
+    }
+
     /// Returns the vm's console log from `start` on. With `follow`, continues with new output until the vm is deleted
     /// or the stream is dropped.
     ///

@@ -4,8 +4,8 @@ use blixard_core::NodeId;
 
 use super::transfers::node_query;
 use super::{Client, ClientError};
-use crate::views::{PathsView, PingView};
 use crate::views::Checkup;
+use crate::views::{PathsView, PingView};
 
 impl Client {
     /// Pings `peer` from the node `from`. Without `from`, from the queried node.

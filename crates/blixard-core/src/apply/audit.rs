@@ -70,7 +70,9 @@ impl State {
                 let name = self.clients.get(key).map(|client| format!(" name={}", client.name)).unwrap_or_default();
                 (AuditOperation::RevokeClient, format!("{key}{name}"))
             }
-            Change::AddImage(image) => (AuditOperation::AddImage, format!("{} id={}", image.name, image.id)),
+            Change::AddImage(image) | Change::AddImageWithMode { image, .. } => {
+                (AuditOperation::AddImage, format!("{} id={}", image.name, image.id))
+            }
             Change::DeleteImage(id) => {
                 let name = self.images.get(id).map(|image| format!("{} ", image.name)).unwrap_or_default();
                 (AuditOperation::DeleteImage, format!("{name}id={id}"))
@@ -85,6 +87,10 @@ impl State {
                 (AuditOperation::RestartVm, format!("{} timeout={timeout_ms}ms", vm(id)))
             }
             Change::DeleteVm(id) => (AuditOperation::DeleteVm, vm(id)),
+            // Clients of release 0.1.0 cannot decode an entry with a new operation.
+            Change::ChangeVm { id, change } => {
+                (AuditOperation::ChangeSettings, format!("vm={}{}", vm(id), change.summary()))
+            }
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
@@ -100,6 +106,7 @@ impl State {
             | Change::RecordBoot { .. }
             | Change::Prefetch { .. }
             | Change::EndPrefetch { .. }
+            | Change::ReportGuest { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

@@ -46,7 +46,7 @@ impl State {
                 .map(|client| EventKind::ClientRevoked { name: client.name.clone() })
                 .into_iter()
                 .collect(),
-            Change::AddImage(image) => {
+            Change::AddImage(image) | Change::AddImageWithMode { image, .. } => {
                 let known = self.images.get(&image.id);
                 let is_new = |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
                 let happened = |(at, node): (usize, &NodeId)| match (known, at) {
@@ -86,6 +86,8 @@ impl State {
             | Change::RecordDeed { .. }
             | Change::RecordBoot { .. }
             | Change::EndPrefetch { .. }
+            | Change::ChangeVm { .. }
+            | Change::ReportGuest { .. }
             | Change::RaiseLevel { .. } => Vec::new(),
         }
     }

@@ -52,6 +52,7 @@ impl State {
     pub(super) fn forget_image(&mut self, id: ImageId) {
         self.images.remove(&id);
         self.boots.remove(&id);
+        self.boot_modes.remove(&id);
         self.prefetches.remove(&id);
         self.starts.remove(&id);
     }

@@ -115,6 +115,7 @@ impl State {
     /// off until a user decides whether to start them from the bare image. Vms that were being deleted are removed at
     /// once, because no files are left to delete.
     fn detach_vms_of(&mut self, id: NodeId) {
+        let detached: Vec<_> = self.vms_on(id).map(|vm| vm.id).collect();
         self.vms.retain(|_, vm| {
             if vm.placement.is_none_or(|placement| placement.node != id) {
                 return true;
@@ -124,6 +125,13 @@ impl State {
             vm.desired.power = Power::Off;
             !vm.desired.deleting
         });
+        for vm in detached {
+            self.guests.remove(&vm);
+            self.finish_resize(vm);
+            if !self.vms.contains_key(&vm) {
+                self.forget_details(vm);
+            }
+        }
     }
 
     /// Removes a node from the holders of all images. An image without any copy stays in the catalog while vms use it,

@@ -107,6 +107,7 @@ impl State {
             vm.desired.power = Power::Off;
         } else {
             self.vms.remove(&id);
+            self.forget_details(id);
         }
         answer
     }
@@ -168,6 +169,10 @@ impl State {
         if observed.phase == Phase::Running && is_new_phase {
             self.count_start(image, node, at);
         }
+        if is_new_phase {
+            self.guests.remove(&id);
+        }
+        self.finish_resize(id);
         Ok(Answer::Done)
     }
 
@@ -177,6 +182,7 @@ impl State {
             return limits::invalid(format!("vm {} is not being deleted", vm.name));
         }
         self.vms.remove(&id);
+        self.forget_details(id);
         Ok(Answer::Done)
     }
 }

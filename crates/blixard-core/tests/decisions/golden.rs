@@ -8,12 +8,18 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use blixard_core::{
-    Actor, AuditOperation, BlobHash, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command, ConfigFile,
-    DocumentsSecret, FeatureLevel, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason, RestartPolicy,
-    SecretHash, Seed, Settings, State, Strategy, Token, TokenId, UnixMs, VmId, VmSpec,
+    Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
+    ConfigFile, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason,
+    RestartPolicy, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
+use crate::vm_changes::{change, guest_report};
+
+/// A change of a vm with every field.
+const FULL_CHANGE: &str = r#"{"name": "shop", "vcpus": 2, "memory_mib": 512, "disk_mib": 4096, "unpublish": [81],
+    "publish": [{"host_port": 80, "guest_port": 8080, "protocol": "tcp"}], "restart": "never", "description": "sells",
+    "labels": {"a": "b", "c": null}, "firmware": "uefi", "cdrom": true, "screen": true, "login": false}"#;
 
 const LINE_DIGITS: usize = 120;
 
@@ -128,6 +134,12 @@ fn changes() -> Vec<(&'static str, Change)> {
             after: LogPosition { term: 7, index: 300 },
         },
         Change::RaiseLevel { level: FeatureLevel::SECOND },
+        Change::AddImageWithMode {
+            image: wanted([member].into()),
+            mode: BootMode { firmware: Firmware::Uefi, cdrom: true },
+        },
+        Change::ChangeVm { id, change: change(FULL_CHANGE) },
+        Change::ReportGuest { id, node: member, run: 2, report: guest_report() },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -166,6 +178,9 @@ fn file_of(change: &Change) -> &'static str {
         Change::EndPrefetch { .. } => "end_prefetch",
         Change::Recover { .. } => "recover",
         Change::RaiseLevel { .. } => "raise_level",
+        Change::AddImageWithMode { .. } => "add_image_with_mode",
+        Change::ChangeVm { .. } => "change_vm",
+        Change::ReportGuest { .. } => "report_guest",
     }
 }
 
@@ -249,5 +264,25 @@ fn the_state_of_level_2_keeps_its_encoding() {
     crate::level::upgrade_all(&mut state);
     state.apply(&crate::level::raise()).unwrap();
     check("state_level_2", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn the_sections_of_level_2_keep_their_encoding() {
+    let mut state = full_state();
+    crate::level::upgrade_all(&mut state);
+    let (id, node, mode) = (vm_id(1), NodeId(1), BootMode { firmware: Firmware::Uefi, cdrom: false });
+    let image = state.images.values().find(|image| state.vms_using(image.id).next().is_none()).unwrap().clone();
+    let changes = [
+        Change::RaiseLevel { level: FeatureLevel::SECOND },
+        Change::AddImageWithMode { image, mode },
+        Change::ChangeVm { id, change: change(r#"{"memory_mib": 100, "labels": {"a": "b"}, "screen": true}"#) },
+        Change::ReportGuest { id, node, run: 1, report: guest_report() },
+    ];
+    for change in changes {
+        state.apply(&crate::generator::by_node(1, change)).unwrap();
+    }
+    assert!(state.vm_options[&id].resize.is_some() && state.boot_modes.len() == 1 && state.guests.len() == 1);
+    check("state_sections", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

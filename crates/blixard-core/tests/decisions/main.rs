@@ -23,3 +23,4 @@ mod recovery;
 mod released;
 mod scheduler;
 mod simulation;
+mod vm_changes;

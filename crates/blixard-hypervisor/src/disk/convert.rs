@@ -16,6 +16,8 @@ use crate::process::Converter;
 
 /// Time between two checks of the progress.
 const POLL: Duration = Duration::from_millis(20);
+/// Least size of the holes for which a raw disk is converted. Fewer zeros are sent in a second or two.
+const HOLES_BYTES_MIN: u64 = 128 << 20;
 const STEP: &str = "converting to qcow2";
 /// Offset of the last byte of a VHD's type, and its values.
 const VHD_TYPE_AT: usize = 63;
@@ -23,9 +25,12 @@ const VHD_FIXED: u8 = 2;
 const VHD_DYNAMIC: u8 = 3;
 
 /// Returns the options with which `qemu-img` reads a disk, or `None` when the disk is not converted. A raw disk is
-/// converted only if it was unpacked: most of such a disk is zeros, which need not be sent.
+/// converted only if it was unpacked or has large holes: most of such a disk is zeros, which need not be sent.
 pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked: bool) -> Result<Option<Value>, Flaw> {
     let bytes = file.metadata()?.len();
+    let holes_bytes = bytes.saturating_sub(file.metadata()?.blocks() * SECTOR_BYTES);
+    // A node can use a sparse disk as it is, so the tool is not required for it.
+    let is_sparse = holes_bytes >= HOLES_BYTES_MIN.max(bytes / 2) && super::search_path("qemu-img".as_ref()).is_some();
     let Some(before_last) = bytes.checked_sub(SECTOR_BYTES) else { return Ok(None) };
     let mut last = [0; SECTOR_BYTES as usize];
     file.read_exact_at(&mut last, before_last)?;
@@ -38,7 +43,9 @@ pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked:
     };
     Ok(Some(match kind {
         Some(Kind::Raw) if vhd_type == Some(VHD_FIXED) => json!({ "driver": "raw", "size": before_last }),
-        Some(Kind::Raw) if is_unpacked && bytes.is_multiple_of(SECTOR_BYTES) => json!({ "driver": "raw" }),
+        Some(Kind::Raw) if (is_unpacked || is_sparse) && bytes.is_multiple_of(SECTOR_BYTES) => {
+            json!({ "driver": "raw" })
+        }
         Some(Kind::Vhd) if vhd_type.is_none() => return Err(damaged("its last sector is missing")),
         Some(Kind::Vhd) if head[VHD_TYPE_AT] != VHD_DYNAMIC => return Err(needs_others()),
         // The size that follows from the geometry can be smaller, which would cut off the end of the disk.

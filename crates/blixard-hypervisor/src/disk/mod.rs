@@ -1,5 +1,6 @@
 //! Disks and kernels: checks and conversion of files from other sources, and the overlay that a vm writes to.
 
+pub(crate) mod boot;
 mod convert;
 pub(crate) mod inspect;
 pub(crate) mod kernel;
@@ -11,6 +12,7 @@ mod unpack;
 
 use std::path::{Path, PathBuf};
 
+pub use boot::{BootNeeds, inspect_boot};
 pub use inspect::{DiskFacts, InspectError, inspect_disk};
 pub use kernel::{KernelFormat, inspect_kernel};
 pub use unpack::unpack_disk;

@@ -1,12 +1,14 @@
-//! Creates an empty qcow2 image, alone or on top of a base. The image has only a few clusters, so no external tool is
-//! needed.
+//! Creates and grows the disk of a vm: a qcow2 image, alone or on top of a base. A new image has only a few clusters, so
+//! no external tool is needed for it.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use super::qcow2::{BACKING_NAME_BYTES_MAX, MAGIC};
+use crate::process;
 use crate::spec::BaseDisk;
 
 const CLUSTER_BITS: u32 = 16;
@@ -16,6 +18,18 @@ const L1_ENTRY_BYTES: u64 = CLUSTER_BYTES / 8 * CLUSTER_BYTES;
 const HEADER_BYTES: u32 = 104;
 const BACKING_FORMAT_EXTENSION: u32 = 0xe279_2aca;
 const SECTOR_BYTES: u64 = 512;
+/// Time limit for growing an image, which writes one table.
+const GROW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Grows an image that is not in use. Its base is not opened, because the file may be incomplete.
+pub(crate) fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
+    let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
+    let image = format!("json:{}", serde_json::json!({ "driver": "qcow2", "backing": null, "file": file }));
+    let command = ["qemu-img", "resize", "-q", "-f", "qcow2", &image, &disk_bytes.to_string()].map(Into::into);
+    let ran = process::run_tool(&command, &[], GROW_TIMEOUT);
+    let ran = ran.map_err(|error| io::Error::new(error.kind(), format!("run qemu-img: {error}")))?;
+    if ran.status.success() { Ok(()) } else { Err(io::Error::other(ran.stderr)) }
+}
 
 /// Creates an empty qcow2 image of `disk_bytes` (rounded up to whole sectors) at `path`, backed by `base` if there is
 /// one. The file appears complete or not at all.

@@ -3,19 +3,24 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::net::UnixListener;
 
 use nix::fcntl::OFlag;
 use rustix::io::fcntl_dupfd_cloexec;
 
-use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile};
+use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, Plan};
 use crate::process::Rights;
 
-/// Opens the files in order. The first gets the descriptor [`FIRST_FILE_FD`], each further one the next number.
-pub(super) fn open(files: &[InheritedFile], rights: &Rights) -> Result<Vec<OwnedFd>, String> {
-    let numbered = (FIRST_FILE_FD..).zip(files);
-    numbered.map(|(number, file)| open_one(number, file, rights)).collect()
+/// Opens the files and then the sockets of a plan. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
+/// next number.
+pub(super) fn open(plan: &Plan, rights: &Rights) -> Result<Vec<OwnedFd>, String> {
+    let files = (FIRST_FILE_FD..).zip(&plan.files).map(|(number, file)| open_one(number, file, rights));
+    let sockets = (FIRST_FILE_FD..).skip(plan.files.len()).zip(&plan.sockets).map(|(number, name)| {
+        numbered(UnixListener::bind(name).map_err(|error| format!("listen on {name}: {error}"))?, number)
+    });
+    files.chain(sockets).collect()
 }
 
 fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedFd, String> {
@@ -36,7 +41,11 @@ fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedF
             account.id
         ));
     }
-    let fd = fcntl_dupfd_cloexec(&opened, number).map_err(|error| context(error.into()))?;
+    numbered(opened, number)
+}
+
+fn numbered(opened: impl AsFd, number: i32) -> Result<OwnedFd, String> {
+    let fd = fcntl_dupfd_cloexec(opened, number).map_err(|error| format!("open descriptor {number}: {error}"))?;
     // A guard has one thread and few descriptors. The number is only taken when the guard inherited an open descriptor.
     if fd.as_raw_fd() == number { Ok(fd) } else { Err(format!("descriptor {number} is in use")) }
 }

@@ -81,7 +81,7 @@ pub(super) fn supervise(folder: &Folder, plan: &Plan, isolation: Isolation, clai
         Ok(supervisor) => supervisor.run(),
         Err(detail) => ExitReason::LaunchFailed { detail },
     };
-    for socket in [CONTROL_SOCKET, CONSOLE_SOCKET] {
+    for socket in [CONTROL_SOCKET, CONSOLE_SOCKET].into_iter().chain(plan.sockets.iter().map(String::as_str)) {
         // A socket that remains refuses connections, and the next launch removes it.
         let _ = std::fs::remove_file(socket);
     }
@@ -123,7 +123,7 @@ impl<'a> Supervisor<'a> {
             &plan.argv,
             OwnedFd::from(monitor_theirs),
             OwnedFd::from(serial_theirs),
-            files::open(&plan.files, &isolation.rights)?,
+            files::open(plan, &isolation.rights)?,
             &isolation.rights,
         )
         .map_err(|error| cannot_start(plan, &isolation, &error))?;

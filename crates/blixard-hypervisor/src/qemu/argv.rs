@@ -9,11 +9,16 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, InheritedFile, SEED_FILE};
+use crate::equipment::Equipment;
+use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, InheritedFile, SEED_FILE, VARIABLES_FILE};
 use crate::observed::Accelerator;
 use crate::qmp::Settling;
-use crate::spec::{BaseDisk, Boot, LAZY_SOCKET, LaunchSpec, LazyBase, Protocol};
+use crate::spec::{BaseDisk, Boot, LAZY_SOCKET, LaunchSpec, LazyBase, PortForward};
 
+/// Name of the block node of the vm's own disk.
+pub(super) const DISK_NODE: &str = "disk0";
+/// Name of the channel to the guest agent.
+pub(super) const AGENT_CHARDEV: &str = "agent0";
 /// Descriptor set of the base file that a guest is switched to. Its number differs from all descriptors that a guard
 /// passes on.
 const SETTLED_SET: u32 = 1000;
@@ -86,11 +91,12 @@ impl Files {
 }
 
 /// Returns QEMU's arguments and the files that it inherits. Its monitor is on descriptor 0 and its serial console on
-/// descriptor 1; both are sockets.
-pub(super) fn command_line(spec: &LaunchSpec, host: Host) -> CommandLine {
+/// descriptor 1; both are sockets. The listening sockets of the second monitor and of the guest agent follow the files.
+/// `uefi` is the file of the firmware.
+pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Option<&Path>, host: Host) -> CommandLine {
     let mut files = Files::default();
     let machine = match spec.boot {
-        Boot::Kernel { .. } if host.has_microvm => Machine::Microvm,
+        Boot::Kernel { .. } if host.has_microvm && !equipment.screen && uefi.is_none() => Machine::Microvm,
         Boot::Kernel { .. } | Boot::Disk(_) => Machine::Q35,
     };
     let mut argv: Vec<String> = vec![];
@@ -99,7 +105,8 @@ pub(super) fn command_line(spec: &LaunchSpec, host: Host) -> CommandLine {
         argv.push(value);
     };
     option("name", spec.name.replace(',', ",,"));
-    option("machine", if machine == Machine::Microvm { "microvm" } else { "q35" }.into());
+    let flash = if uefi.is_some() { ",pflash0=firmware0,pflash1=variables0" } else { "" };
+    option("machine", format!("{}{flash}", if machine == Machine::Microvm { "microvm" } else { "q35" }));
     match host.accelerator {
         Accelerator::Kvm => {
             option("accel", "kvm".into());
@@ -137,14 +144,21 @@ pub(super) fn command_line(spec: &LaunchSpec, host: Host) -> CommandLine {
     if has_disk(spec) {
         let overlay = match lazy {
             Some(_) => lazy_overlay(&mut files),
-            None => disk(&mut files, spec.boot.base()),
+            None => disk(&mut files, spec.boot.base().filter(|_| !equipment.cdrom)),
         };
-        drives.push(("disk0", overlay));
+        drives.push((DISK_NODE, overlay));
     }
     let served = lazy.map(|(base, lazy)| served_base(&mut files, base, lazy, host));
     if spec.seed.is_some() {
         drives.push(("seed0", file_node(&mut files, "raw", Path::new(SEED_FILE), true)));
     }
+    let mut other_nodes = vec![];
+    if let Some(firmware) = uefi {
+        other_nodes.push(("firmware0", file_node(&mut files, "raw", firmware, true)));
+        other_nodes.push(("variables0", file_node(&mut files, "raw", Path::new(VARIABLES_FILE), false)));
+    }
+    let cd = spec.boot.base().filter(|_| equipment.cdrom);
+    other_nodes.extend(cd.map(|base| ("cd0", base_node(&mut files, base))));
     for (fd, file) in (FIRST_FILE_FD..).zip(&files.0) {
         if matches!(file.handing, FileAccess::ReadOnly | FileAccess::ReadWrite) {
             option("add-fd", format!("fd={fd},set={fd}"));
@@ -156,7 +170,7 @@ pub(super) fn command_line(spec: &LaunchSpec, host: Host) -> CommandLine {
     for (node, mut description) in drives {
         description["node-name"] = json!(node);
         option("blockdev", description.to_string());
-        let boot = if node == "disk0" && matches!(spec.boot, Boot::Disk(_)) { ",bootindex=0" } else { "" };
+        let boot = if node == DISK_NODE && matches!(spec.boot, Boot::Disk(_)) { ",bootindex=0" } else { "" };
         option("device", format!("{},drive={node}{boot}", machine.device("blk")));
     }
     option("netdev", network(spec));
@@ -165,6 +179,26 @@ pub(super) fn command_line(spec: &LaunchSpec, host: Host) -> CommandLine {
     let rom = if machine == Machine::Q35 { ",romfile=" } else { "" };
     option("device", format!("{},netdev=net0,mac={mac}{rom}", machine.device("net")));
     option("device", machine.device("rng"));
+    // Guests name their network card by its address, which follows from the order. So new devices go to the end.
+    for (node, mut description) in other_nodes {
+        description["node-name"] = json!(node);
+        option("blockdev", description.to_string());
+    }
+    for (fd, chardev) in (FIRST_FILE_FD as usize + files.0.len()..).zip(["monitor1", AGENT_CHARDEV]) {
+        option("chardev", format!("socket,id={chardev},fd={fd},server=on,wait=off"));
+    }
+    option("mon", "chardev=monitor1,mode=control".into());
+    // Each further port costs the guest two queues at its boot.
+    option("device", format!("{},max_ports=2", machine.device("serial")));
+    option("device", format!("virtserialport,chardev={AGENT_CHARDEV},name=org.qemu.guest_agent.0"));
+    if cd.is_some() {
+        option("device", "ide-cd,bus=ide.0,drive=cd0,bootindex=1".into());
+    }
+    if equipment.screen {
+        // QEMU listens nowhere for viewers, and gets their connections through the monitor.
+        option("vnc", "none".into());
+        ["VGA", "qemu-xhci", "usb-tablet"].into_iter().for_each(|device| option("device", device.into()));
+    }
     argv.extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
     let settling = lazy.map(|(base, _)| settling(base));
     CommandLine { argv, files: files.0, settling }
@@ -186,14 +220,18 @@ fn disk(files: &mut Files, base: Option<&BaseDisk>) -> Value {
     overlay["discard"] = json!("unmap");
     overlay["file"]["discard"] = json!("unmap");
     if let Some(base) = base {
-        let mut node = file_node(files, base.format.qemu_name(), &base.path, true);
-        if node["driver"] == "qcow2" {
-            // A base has no backing file. If its header names one, QEMU does not open it.
-            node["backing"] = Value::Null;
-        }
-        overlay["backing"] = node;
+        overlay["backing"] = base_node(files, base);
     }
     overlay
+}
+
+fn base_node(files: &mut Files, base: &BaseDisk) -> Value {
+    let mut node = file_node(files, base.format.qemu_name(), &base.path, true);
+    if node["driver"] == "qcow2" {
+        // A base has no backing file. If its header names one, QEMU does not open it.
+        node["backing"] = Value::Null;
+    }
+    node
 }
 
 /// Describes a base on a server, as a separate block node. Within the overlay's description, QEMU would mix it with the
@@ -233,7 +271,7 @@ fn settling(base: &BaseDisk) -> Settling {
     if node["driver"] == "qcow2" {
         node["backing"] = Value::Null;
     }
-    let overlay = json!({ "driver": "qcow2", "node-name": "disk0", "read-only": false, "discard": "unmap",
+    let overlay = json!({ "driver": "qcow2", "node-name": DISK_NODE, "read-only": false, "discard": "unmap",
         "file": "overlay0", "backing": "settled0" });
     let steps = vec![
         command("add-fd", json!({ "fdset-id": SETTLED_SET })),
@@ -249,15 +287,13 @@ fn settling(base: &BaseDisk) -> Settling {
 }
 
 fn network(spec: &LaunchSpec) -> String {
-    let mut netdev = "user,id=net0".to_owned();
-    for port in &spec.publish {
-        let protocol = match port.protocol {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        };
-        netdev += &format!(",hostfwd={protocol}:{}:{}-:{}", port.host_addr, port.host_port, port.guest_port);
-    }
-    netdev
+    let rules = spec.publish.iter().map(|port| format!(",hostfwd={}", forward_rule(port)));
+    format!("user,id=net0{}", rules.collect::<String>())
+}
+
+/// Returns QEMU's notation of a published port.
+pub(super) fn forward_rule(port: &PortForward) -> String {
+    format!("{}:{}:{}-:{}", port.protocol.name(), port.host_addr, port.host_port, port.guest_port)
 }
 
 /// Adds the kernel arguments that the machine needs to the user's, unless the user has set them.
@@ -289,7 +325,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::spec::tests::sample;
-    use crate::spec::{DiskFormat, PortForward, Seed};
+    use crate::spec::{DiskFormat, Protocol, Seed};
 
     const TCG: Host =
         Host { accelerator: Accelerator::Tcg, tsc_khz: Some(2_596_134), has_microvm: true, has_open_timeout: true };
@@ -300,7 +336,7 @@ mod tests {
     fn check(name: &str, spec: &LaunchSpec, host: Host) {
         spec.validate().unwrap();
         let mut text = String::new();
-        let line = command_line(spec, host);
+        let line = command_line(spec, &Equipment::default(), None, host);
         for argument in line.argv {
             let begins = argument.starts_with('-') && !text.is_empty();
             text += if begins {

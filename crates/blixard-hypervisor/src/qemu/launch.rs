@@ -10,6 +10,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use super::QemuDriver;
 use crate::driver::LaunchError;
+use crate::equipment::Equipment;
 use crate::folder::{ExitRecord, Folder, now_ms};
 use crate::guard::{LAUNCH_TIMEOUT, Report, launch_timeout};
 use crate::identity::ProcessIdentity;
@@ -30,7 +31,7 @@ const ADOPT_POLL: Duration = Duration::from_millis(20);
 
 impl QemuDriver {
     /// Launches a run. The caller holds the vm's lock.
-    pub(super) fn launch_locked(&self, spec: &LaunchSpec) -> Result<(), LaunchError> {
+    pub(super) fn launch_locked(&self, spec: &LaunchSpec, equipment: &Equipment) -> Result<(), LaunchError> {
         let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
         let folder = self
             .root
@@ -46,7 +47,7 @@ impl QemuDriver {
         // The new spec is written first, so that the remaining files of the last run no longer count.
         folder.write_spec(spec).map_err(context("write spec.json"))?;
         folder.clear_run().map_err(context("delete the files of the last run"))?;
-        let result = self.prepare(&folder, spec).and_then(|()| self.start_guard(&folder, is_lazy(spec)));
+        let result = self.prepare(&folder, spec, equipment).and_then(|()| self.start_guard(&folder, is_lazy(spec)));
         if let Err(error) = &result {
             self.record_failure(&folder, spec, error);
         }
@@ -168,6 +169,9 @@ fn explain(detail: String) -> String {
     const FORWARD: &str = "Could not set up host forwarding rule '";
     let Some(at) = detail.find(FORWARD) else { return detail };
     let rule = detail[at + FORWARD.len()..].split('\'').next().unwrap_or_default();
-    let published = rule.split('-').next().unwrap_or(rule);
-    format!("port {published} of this host cannot be published: it is in use, or this user may not use it")
+    cannot_publish(rule.split('-').next().unwrap_or(rule))
+}
+
+pub(super) fn cannot_publish(port: &str) -> String {
+    format!("port {port} of this host cannot be published: it is in use, or this user may not use it")
 }

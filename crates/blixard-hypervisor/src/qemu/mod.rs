@@ -2,12 +2,15 @@
 
 mod argv;
 mod features;
+pub(crate) mod guest_agent;
 mod launch;
+mod live;
 mod prepare;
+mod uefi;
 
 use std::ffi::OsString;
 use std::io::{self, Read};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -18,8 +21,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use crate::disk::search_path;
 use crate::driver::{
-    Capabilities, ConsoleError, Driver, LaunchError, ListError, LogError, RemoveError, SettleError, StopError,
+    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
+    StopError,
 };
+use crate::equipment::{Equipment, GuestFacts, TunnelEnd};
 use crate::folder::{CONSOLE_SOCKET, Folder, GuardRecord, read_record, write_record};
 use crate::guard;
 use crate::host::{self, Probed, cgroup};
@@ -28,7 +33,7 @@ use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
 use crate::observed::{ObservedVm, VmState};
 use crate::root::Root;
-use crate::spec::LaunchSpec;
+use crate::spec::{LaunchSpec, PortForward};
 use features::Features;
 
 /// Time for a guard to record the exit after a kill order. After that the guard is killed.
@@ -231,12 +236,28 @@ fn end_unrecorded(folder: &Folder) -> io::Result<()> {
 
 impl Driver for QemuDriver {
     fn launch(&self, spec: &LaunchSpec) -> Result<(), LaunchError> {
+        self.launch_with(spec, &Equipment::default())
+    }
+
+    fn launch_with(&self, spec: &LaunchSpec, equipment: &Equipment) -> Result<(), LaunchError> {
         spec.validate()?;
         let vm_lock = self.root.vm_lock(&spec.vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let result = self.launch_locked(spec);
+        let result = self.launch_locked(spec, equipment);
         self.wake();
         result
+    }
+
+    fn adjust(&self, vm: &str, publish: &[PortForward], disk_bytes: Option<u64>) -> Result<(), GuestError> {
+        self.adjust_running(vm, publish, disk_bytes)
+    }
+
+    fn tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+        self.open_tunnel(vm, end)
+    }
+
+    fn guest_facts(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
+        self.ask_guest(vm)
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {

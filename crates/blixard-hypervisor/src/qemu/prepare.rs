@@ -5,11 +5,12 @@ use std::io;
 use std::path::Path;
 
 use super::argv::{self, Host};
-use super::{AcceleratorChoice, QemuDriver};
+use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
-use crate::folder::{DISK_FILE, Folder, Plan, SEED_FILE};
+use crate::equipment::Equipment;
+use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Plan, SEED_FILE, VARIABLES_FILE};
 use crate::host::cgroup;
 use crate::observed::Accelerator;
 use crate::seed;
@@ -19,7 +20,7 @@ use crate::spec::{BaseDisk, Boot, DiskFormat, LaunchSpec};
 const SECTOR_BYTES: u64 = 512;
 
 impl QemuDriver {
-    pub(super) fn prepare(&self, folder: &Folder, spec: &LaunchSpec) -> Result<(), LaunchError> {
+    pub(super) fn prepare(&self, folder: &Folder, spec: &LaunchSpec, equipment: &Equipment) -> Result<(), LaunchError> {
         let context = |doing: &str| {
             let doing = doing.to_owned();
             move |source: io::Error| LaunchError::Prepare { doing, source }
@@ -32,20 +33,29 @@ impl QemuDriver {
         let program = self.program().ok_or_else(|| {
             unsuitable(format!("there is no {} on this host; install QEMU", self.options.qemu.display()))
         })?;
+        let can_be_cd = matches!(spec.boot, Boot::Disk(BaseDisk { lazy: None, .. })) && spec.disk_bytes.is_some();
+        if equipment.cdrom && !can_be_cd {
+            return Err(unsuitable("a CD needs a complete disk image, and a size for the vm's own disk".into()));
+        }
         if argv::has_disk(spec) {
-            prepare_disk(&folder.path().join(DISK_FILE), spec)?;
+            let base = spec.boot.base().filter(|_| !equipment.cdrom);
+            prepare_disk(&folder.path().join(DISK_FILE), base, spec.disk_bytes)?;
         }
         if let Some(seed) = &spec.seed {
-            seed::write(&folder.path().join(SEED_FILE), seed).map_err(context("write the seed disk"))?;
+            let authority = equipment.login_authority.as_deref();
+            seed::write(&folder.path().join(SEED_FILE), seed, authority).map_err(context("write the seed disk"))?;
         }
+        let uefi = equipment.uefi.then(|| uefi::prepare(&folder.path().join(VARIABLES_FILE)));
+        let uefi = uefi.transpose().map_err(context("prepare the UEFI firmware"))?;
         let host = self.host(&program)?;
-        let command_line = argv::command_line(spec, host);
+        let command_line = argv::command_line(spec, equipment, uefi.as_deref(), host);
         let plan = Plan {
             epoch: spec.epoch,
             run: spec.run,
             program,
             argv: command_line.argv,
             files: command_line.files,
+            sockets: [MONITOR_SOCKET, AGENT_SOCKET].map(str::to_owned).into(),
             settling: command_line.settling,
             accelerator: host.accelerator,
             group: cgroup::create(self.options.cgroup_parent.as_deref(), spec),
@@ -77,11 +87,10 @@ fn unsuitable(detail: String) -> LaunchError {
     LaunchError::Unsuitable { detail }
 }
 
-/// Creates the vm's disk on its first run. On later runs it checks that the disk still matches the spec.
-fn prepare_disk(path: &Path, spec: &LaunchSpec) -> Result<(), LaunchError> {
-    let base = spec.boot.base();
+/// Creates the vm's disk on its first run. On later runs it checks the disk, and grows it to the wanted size.
+fn prepare_disk(path: &Path, base: Option<&BaseDisk>, disk_bytes: Option<u64>) -> Result<(), LaunchError> {
     let base_bytes = base.map(base_bytes).transpose()?.unwrap_or(0);
-    let disk_bytes = spec.disk_bytes.unwrap_or(base_bytes).next_multiple_of(SECTOR_BYTES);
+    let disk_bytes = disk_bytes.unwrap_or(base_bytes).next_multiple_of(SECTOR_BYTES);
     if disk_bytes < base_bytes {
         return Err(unsuitable(format!(
             "a disk of {disk_bytes} bytes is smaller than its image, which has {base_bytes}"
@@ -105,7 +114,11 @@ fn prepare_disk(path: &Path, spec: &LaunchSpec) -> Result<(), LaunchError> {
             shown(wanted)
         )));
     }
-    if header.virtual_bytes != disk_bytes {
+    if header.virtual_bytes < disk_bytes {
+        return overlay::grow(path, disk_bytes)
+            .map_err(|source| LaunchError::Prepare { doing: "grow the disk".into(), source });
+    }
+    if header.virtual_bytes > disk_bytes {
         return Err(unsuitable(format!(
             "the disk was made with {} bytes and cannot be changed to {disk_bytes}",
             header.virtual_bytes

@@ -1,6 +1,7 @@
 //! QEMU's monitor, through which a guard controls its guest. It speaks QEMU's machine protocol (QMP), with only the parts
 //! that a guard needs.
 
+mod session;
 mod settle;
 
 use std::fs::File;
@@ -11,6 +12,7 @@ use std::os::unix::net::UnixStream;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use serde_json::{Value, json};
 
+pub(crate) use session::Session;
 pub(crate) use settle::Settling;
 
 /// Maximum length of a message. The answers to a guard's commands have a few hundred bytes.

@@ -366,7 +366,7 @@ fn a_disk_keeps_its_data_across_runs(bench: &QemuBench) {
 
     let mut other = spec.clone();
     other.run = 3;
-    other.disk_bytes = Some(65 << 20);
+    other.disk_bytes = Some(63 << 20);
     assert!(driver.launch(&other).unwrap_err().to_string().contains("cannot be changed"));
     other.disk_bytes = spec.disk_bytes;
     let path = bench.scratch().join("another.raw");

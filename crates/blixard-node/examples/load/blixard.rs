@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::Context;
-use blixard_core::TokenId;
-use blixard_api::{Client, CreateToken};
-use blixard_node::transport::Registry;
 use blixard_api::user::UserState;
+use blixard_api::{Client, CreateToken};
+use blixard_core::TokenId;
+use blixard_node::transport::Registry;
 
 /// A connection to one node.
 #[derive(Clone)]

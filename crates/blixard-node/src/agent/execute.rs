@@ -6,7 +6,7 @@ use anyhow::Context;
 use blixard_core::{Action, Actor, Change, Command, ImageId, Need, Order, VmId};
 use tracing::{Instrument, info_span};
 
-use super::launch::{LaunchNumbers, launch_spec};
+use super::launch::{LaunchNumbers, in_run, launch_spec};
 use super::observe::LaunchFailure;
 use super::sources::sources;
 use super::{Agent, AgentState};
@@ -123,8 +123,8 @@ impl Agent {
         let launch = || info_span!(target: trace::TARGET, "launch", %vm, epoch, run);
         let span = trace::under(self.inner.raft.trace_of(vm), launch);
         let action = async move |agent: Self| {
-            let record =
-                agent.inner.raft.read(|state| state.vms.get(&vm).cloned()).context("the vm no longer exists")?;
+            let (record, equipment) =
+                agent.inner.raft.read(|state| in_run(state, vm, run)).context("the vm no longer exists")?;
             let manifest =
                 agent.inner.raft.read(|state| state.images.get(&record.spec.image).map(|i| i.manifest.clone()));
             let manifest = manifest.context("the image is no longer in the catalog")?;
@@ -133,7 +133,7 @@ impl Agent {
             let spec = launch_spec(images, disks, &record, &manifest, times).await?;
             tracing::info!(%vm, name = %record.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
-            let launch = agent.blocking(move |driver| driver.launch(&spec));
+            let launch = agent.blocking(move |driver| driver.launch_with(&spec, &equipment));
             let launched = launch.instrument(trace::here(|| info_span!(target: trace::TARGET, "driver"))).await;
             metrics.launches.get_or_create(&outcome(launched.is_ok())).inc();
             launched?;

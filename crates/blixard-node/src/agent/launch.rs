@@ -4,13 +4,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use anyhow::Context;
-use blixard_core::{ConfigFile, DiskPart, Manifest, Part, Protocol, Vm, VmId, VmName, VmSpec};
+use blixard_core::{
+    BootMode, ConfigFile, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm, VmId, VmName, VmSpec,
+};
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
-use hypervisor::{BaseDisk, Boot, LaunchSpec, LazyBase, PortForward, SeedFile, SpecError};
+use hypervisor::{BaseDisk, Boot, Equipment, InspectError, LaunchSpec, LazyBase, PortForward, SeedFile, SpecError};
 
 use crate::lazy::LazyDisks;
+use blixard_api::ssh;
 use blixard_blobs::Images;
+use blixard_transport::SecretKey;
 
 /// Numbers that identify a launch of a vm.
 #[derive(Debug, Clone, Copy)]
@@ -32,10 +36,7 @@ pub(super) async fn launch_spec(
     let is_lazy = vm.spec.is_lazy(manifest) && !images.is_complete(manifest).await;
     let path = async |part: &Part| images.path(part.hash).await.context("find the image's file");
     let disk = async |disk: &DiskPart| {
-        let format = match disk.format {
-            blixard_core::DiskFormat::Raw => hypervisor::DiskFormat::Raw,
-            blixard_core::DiskFormat::Qcow2 => hypervisor::DiskFormat::Qcow2,
-        };
+        let format = disk_format(disk);
         if !is_lazy {
             return anyhow::Ok(BaseDisk { path: path(&disk.part).await?, format, lazy: None });
         }
@@ -84,15 +85,6 @@ pub(crate) fn check(id: VmId, name: &VmName, spec: &VmSpec, manifest: &Manifest)
 
 fn build_spec(id: VmId, name: &VmName, spec: &VmSpec, boot: Boot, times: LaunchNumbers) -> LaunchSpec {
     let LaunchNumbers { epoch, run, restarts } = times;
-    let publish = spec.publish.iter().map(|port| PortForward {
-        host_addr: port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-        host_port: port.host_port,
-        guest_port: port.guest_port,
-        protocol: match port.protocol {
-            Protocol::Tcp => hypervisor::Protocol::Tcp,
-            Protocol::Udp => hypervisor::Protocol::Udp,
-        },
-    });
     LaunchSpec {
         vm: id.to_string(),
         name: name.to_string(),
@@ -102,7 +94,7 @@ fn build_spec(id: VmId, name: &VmName, spec: &VmSpec, boot: Boot, times: LaunchN
         vcpus: spec.vcpus,
         memory_mib: spec.memory_mib,
         boot,
-        disk_bytes: (spec.disk_mib > 0).then_some(spec.disk_mib << 20),
+        disk_bytes: disk_bytes(spec),
         seed: Some(hypervisor::Seed {
             hostname: name.to_string(),
             user_data: spec.seed.user_data.clone(),
@@ -110,8 +102,69 @@ fn build_spec(id: VmId, name: &VmName, spec: &VmSpec, boot: Boot, times: LaunchN
             instance_id: id.to_string(),
             files: spec.config_files.iter().map(seed_file).collect(),
         }),
-        publish: publish.collect(),
+        publish: port_forwards(spec),
         mac: mac_address(id),
+    }
+}
+
+pub(super) fn port_forwards(spec: &VmSpec) -> Vec<PortForward> {
+    let publish = spec.publish.iter().map(|port| PortForward {
+        host_addr: port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        host_port: port.host_port,
+        guest_port: port.guest_port,
+        protocol: match port.protocol {
+            Protocol::Tcp => hypervisor::Protocol::Tcp,
+            Protocol::Udp => hypervisor::Protocol::Udp,
+        },
+    });
+    publish.collect()
+}
+
+pub(super) fn disk_bytes(spec: &VmSpec) -> Option<u64> {
+    (spec.disk_mib > 0).then_some(spec.disk_mib << 20)
+}
+
+/// Returns a vm with the size that it has in a run, and its equipment.
+pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, Equipment)> {
+    let mut vm = state.vms.get(&id)?.clone();
+    let (size, mode, options) = (state.size_in_run(&vm, run), state.boot_mode(&vm), state.options_of(&vm));
+    (vm.spec.vcpus, vm.spec.memory_mib) = (size.vcpus, size.memory_mib);
+    let mut equipment = Equipment::default();
+    equipment.uefi = mode.firmware == Firmware::Uefi;
+    equipment.cdrom = mode.cdrom;
+    equipment.screen = mode.cdrom || options.screen;
+    equipment.login_authority = login_authority(state, &vm).map(|key| ssh::public_key(key.id()));
+    Some((vm, equipment))
+}
+
+/// Returns the key that signs logins to a vm's guest, unless its user has turned them off.
+pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<SecretKey> {
+    let secret = state.documents_secret.as_ref().filter(|_| !state.options_of(vm).no_login)?;
+    Some(SecretKey::derive("blixard ssh authority 1", &[&secret.0[..], &vm.id.0].concat()))
+}
+
+/// Finds out how a complete and inspected image boots.
+///
+/// # Errors
+/// The inner error is the refusal of an image that cannot boot.
+pub(crate) async fn boot_mode_of(
+    images: &Images,
+    manifest: &Manifest,
+) -> anyhow::Result<Result<BootMode, InspectError>> {
+    let Manifest::Disk(disk) = manifest else { return Ok(Ok(BootMode::default())) };
+    let (path, format) = (images.path(disk.part.hash).await?, disk_format(disk));
+    let needs =
+        blixard_runtime::tasks::blocking(move || hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())).await?;
+    Ok(needs.map(|needs| BootMode {
+        firmware: if needs.uefi { Firmware::Uefi } else { Firmware::Bios },
+        cdrom: needs.cdrom,
+    }))
+}
+
+fn disk_format(disk: &DiskPart) -> hypervisor::DiskFormat {
+    match disk.format {
+        blixard_core::DiskFormat::Raw => hypervisor::DiskFormat::Raw,
+        blixard_core::DiskFormat::Qcow2 => hypervisor::DiskFormat::Qcow2,
     }
 }
 
@@ -157,6 +210,7 @@ mod tests {
         };
         let refusal = |spec: &VmSpec| check(VmId([1; 16]), &"web".parse().unwrap(), spec, &manifest);
         assert_eq!(refusal(&spec), Ok(()));
+        assert_eq!(hypervisor::VCPUS_MAX, blixard_core::limits::NEW_VCPUS_MAX);
         let error = refusal(&VmSpec { vcpus: hypervisor::VCPUS_MAX + 1, ..spec.clone() }).unwrap_err();
         assert_eq!(error.field, "vcpus");
         let port = PublishedPort {

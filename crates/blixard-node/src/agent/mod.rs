@@ -15,6 +15,7 @@
 
 mod cache;
 mod execute;
+mod guests;
 mod launch;
 mod lazy_boot;
 mod observe;
@@ -28,7 +29,10 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::{Actor, Ages, Change, Command, ImageId, LocalImage, LocalVmState, Manifest, NodeId, Note, Order, UnixMs, VmId, ConsensusError};
+use blixard_core::{
+    Actor, Ages, Change, Command, ConsensusError, ImageId, LocalImage, LocalVmState, Manifest, NodeId, Note, Order,
+    UnixMs, VmId,
+};
 use blixard_hypervisor::{ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm};
 use tokio::sync::Notify;
 
@@ -39,7 +43,7 @@ use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::{AGENT_LOOP, Metrics};
 pub(crate) use cache::{CachedImage, FreeSpaceError};
-pub(crate) use launch::check as check_launch;
+pub(crate) use launch::{boot_mode_of, check as check_launch, login_authority};
 pub(crate) use verify::{Verification, VerifyState};
 
 /// Maximum time between two rounds. It bounds how long a missed change stays unnoticed.

@@ -1,6 +1,6 @@
-//! Copies bytes between two connections, so that neither end can stall the other.
+//! Copies bytes between two connections.
 //!
-//! A stream that is not read ends its whole connection sooner or later, and that connection carries other requests too.
+//! A stream that is not read ends its whole connection sooner or later, and that of a console carries other requests too.
 //! So each direction is always read, and bytes that the other end does not accept in time wait in a bounded buffer.
 //! When the buffer is full, both streams end. A client that counts the bytes it received can then ask for the rest. It
 //! could not recover bytes that were dropped in the middle.
@@ -13,8 +13,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// Most bytes that wait for a slow reader in each direction: several screens of text.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 const CHUNK_BYTES: usize = 16 << 10;
+/// Buffer for each direction of a tunnel.
+const TUNNEL_BUFFER_BYTES: usize = 64 << 10;
 
-/// Copies bytes both ways until both directions have ended, or one has failed.
+/// Copies bytes both ways for a tunnel, which has connections of its own. A slow reader slows its sender down.
+pub(super) async fn carry(left: impl AsyncRead + AsyncWrite, right: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+    tokio::pin!(left, right);
+    tokio::io::copy_bidirectional_with_sizes(&mut left, &mut right, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES)
+        .await
+        .map(drop)
+}
+
+/// Copies bytes both ways until both directions have ended, or one has failed. Neither end can stall the other.
 pub(super) async fn relay(left: impl AsyncRead + AsyncWrite, right: impl AsyncRead + AsyncWrite) -> io::Result<()> {
     let (left_read, left_write) = tokio::io::split(left);
     let (right_read, right_write) = tokio::io::split(right);

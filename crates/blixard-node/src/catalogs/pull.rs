@@ -260,7 +260,11 @@ impl Catalogs {
         }
         let CatalogServices { raft, transport, .. } = &self.inner.services;
         let me = raft.read(|state| state.node_of(&transport.id()).map(|node| node.id)).context("find this node")?;
-        let command = command(id, pull, me);
+        let mode = match crate::agent::boot_mode_of(&self.inner.services.images, &pull.manifest).await? {
+            Ok(mode) => mode,
+            Err(error) => return Ok(PullProgress::Failed(refusal("disk", Err(error))?.unwrap_or_default())),
+        };
+        let command = command(id, pull, mode, me);
         match raft.propose(&command).await? {
             Ok(_) => Ok(PullProgress::Added),
             Err(rejection) => Ok(PullProgress::Failed(rejection.to_string())),
@@ -329,7 +333,7 @@ fn refusal(what: &str, inspected: Result<(), InspectError>) -> anyhow::Result<Op
 
 /// Returns the command that adds a pulled image. Its request key depends only on the pull, so the cluster applies it
 /// once, even if it is proposed several times.
-fn command(id: ImageId, pull: &Pull, me: NodeId) -> Command {
+fn command(id: ImageId, pull: &Pull, mode: blixard_core::BootMode, me: NodeId) -> Command {
     let image = Image {
         id,
         name: pull.name.clone(),
@@ -338,7 +342,7 @@ fn command(id: ImageId, pull: &Pull, me: NodeId) -> Command {
         holders: [me].into(),
         wanted: Default::default(),
     };
-    let change = Change::AddImage(image);
+    let change = Change::add_image(image, mode);
     let content = [&id.0[..], &pull.asked_at.0.to_le_bytes(), &pull.by.0, pull.name.as_str().as_bytes()].concat();
     let mut key = RequestKey { id: blixard_core::RequestId([0; 16]), content: blixard_core::ContentHash([0; 16]) };
     blake3::Hasher::new().update(b"pull").update(&content).finalize_xof().fill(&mut key.id.0);

@@ -25,8 +25,8 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use blixard_api::bootstrap::Bootstrap;
 use crate::config::HTTP_PORT_OFFSET;
+use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::Raft;
 use blixard_runtime::metrics::{Counters, Metrics, PeerBytes};
 use blixard_transport::Transport;

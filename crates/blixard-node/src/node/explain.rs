@@ -73,13 +73,7 @@ pub async fn explain_join(config: &NodeConfig, user: &UserState) -> anyhow::Resu
     let membership = data_dir::membership_of(&config.data_dir)?;
     let mut known = enter::known_peers(&config.data_dir);
 
-    let mut bind = join_targets::bind_addresses(config);
-    bind.iter_mut().for_each(|address| address.set_port(0));
-    // A new key, because the node itself may be running with its own.
-    let key = SecretKey::generate();
-    let transport =
-        Transport::open(TransportConfig { key, bind, uses_relays: config.relay.mode != RelayMode::Off }).await?;
-    join_targets::start_discovery(&transport, config, false)?;
+    let transport = open_transport(config).await?;
 
     let mut results = Vec::new();
     if let Some(membership) = &membership {
@@ -113,6 +107,27 @@ pub async fn explain_join(config: &NodeConfig, user: &UserState) -> anyhow::Resu
     }
     transport.close().await;
     Ok(plan)
+}
+
+/// Opens an endpoint for dry runs.
+pub(super) async fn open_transport(config: &NodeConfig) -> anyhow::Result<Transport> {
+    let mut bind = join_targets::bind_addresses(config);
+    bind.iter_mut().for_each(|address| address.set_port(0));
+    // A new key, because the node itself may be running with its own.
+    let key = SecretKey::generate();
+    let transport =
+        Transport::open(TransportConfig { key, bind, uses_relays: config.relay.mode != RelayMode::Off }).await?;
+    join_targets::start_discovery(&transport, config, false)?;
+    Ok(transport)
+}
+
+/// Asks a member whether it would admit a new node with this configuration.
+pub(super) async fn rehearse(
+    transport: &Transport,
+    config: &NodeConfig,
+    target: &JoinTarget,
+) -> anyhow::Result<JoinAnswer> {
+    DryRun { transport, config, is_member: false }.answer(target).await
 }
 
 fn finding(by: &str, key: EndpointId, addresses: Vec<SocketAddr>) -> Finding {

@@ -5,8 +5,8 @@ use anyhow::Context;
 use blixard_core::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use blixard_api::Target;
 use crate::config::NodeConfig;
+use blixard_api::Target;
 use blixard_api::user::UserState;
 use blixard_transport::{PeerAddress, Ticket, TicketSecret, Transport};
 

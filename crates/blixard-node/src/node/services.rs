@@ -131,6 +131,7 @@ impl Services {
         tasks.keep("leader", self, |s| leader::run(s.core.raft, s.core.metrics));
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
+        tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
     }
 
     /// Accepts connections of all protocols that this node serves.

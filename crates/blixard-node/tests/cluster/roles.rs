@@ -90,6 +90,11 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/vms/{name}/watch", Viewer),
     ("GET", "/v1/vms/{name}/logs", Viewer),
     ("GET", "/v1/vms/{name}/console", Operator),
+    ("POST", "/v1/vms/{name}/change", Operator),
+    ("POST", "/v1/vms/{name}/adjust", Operator),
+    ("POST", "/v1/vms/{name}/login", Operator),
+    ("GET", "/v1/vms/{name}/tunnel", Operator),
+    ("GET", "/v1/vms/{name}/screen", Operator),
 ];
 
 /// Connects to a node, and retries until the node knows the key.
@@ -230,6 +235,7 @@ async fn roles_apply_to_forwarded_requests() {
     let (operator, unknown) = (operator.to_string(), EndpointId([7; 32]).to_string());
     for (path, client, is_forbidden) in [
         (format!("/vms/{}/console", web.id), &id, true),
+        (format!("/vms/{}/tunnel?port=22", web.id), &id, true),
         (format!("/blobs/{}", "0".repeat(64)), &id, true),
         (format!("/vms/{}/logs", web.id), &id, false),
         (format!("/vms/{}/logs", web.id), &unknown, true),

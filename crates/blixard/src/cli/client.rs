@@ -1,8 +1,8 @@
 //! `blixard client`, which shows this user's own key, and the commands of `blixard cluster` that manage all clients.
 
-use blixard_core::{ClientRole, EndpointId};
-use blixard_api::{Client, ClientView, GrantClient};
 use blixard_api::user::UserState;
+use blixard_api::{Client, ClientView, GrantClient};
+use blixard_core::{ClientRole, EndpointId};
 use clap::{Args, Subcommand};
 
 use super::output::{self, Output, Table};

@@ -1,7 +1,7 @@
 //! `blixard cluster`: nodes, settings, join tokens and clients.
 
-use blixard_core::{EndpointId, NodeId, Settings, TokenId};
 use blixard_api::{Client, CreateToken, TokenView};
+use blixard_core::{EndpointId, NodeId, Settings, TokenId};
 use blixard_node::transport::Domain;
 use clap::{Args, Subcommand};
 

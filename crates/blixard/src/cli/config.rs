@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use blixard_core::NodeId;
 use blixard_api::Target;
+use blixard_core::NodeId;
 use blixard_node::config::{HypervisorKind, Layers, NodeConfig, Redacted};
 use blixard_node::transport::Ticket;
 use blixard_node::without_tickets;
@@ -63,7 +63,7 @@ impl ValueEnum for Hypervisor {
 /// Settings of a node that have flags.
 #[derive(Debug, Default, Args)]
 pub(super) struct NodeSettings {
-    /// Set the node's number, unique in the cluster.
+    /// Set the node's number, unique in the cluster. Default: that of the data directory, or the next free one.
     #[arg(long, value_name = "N", value_parser = values::node_id)]
     id: Option<NodeId>,
     /// Set the UDP address for traffic between hosts. The HTTP port is 1000 higher. [default: 0.0.0.0:7001]
@@ -180,9 +180,22 @@ pub(super) fn resolve(layers: &Layers) -> anyhow::Result<NodeConfig> {
 /// Returns the settings of a node on this host, from its configuration file, its environment and these two flags. If no
 /// node number is set, it is 1.
 fn host_layers(config: Option<PathBuf>, data_dir: Option<PathBuf>) -> anyhow::Result<Layers> {
-    let layers = NodeSettings { config, data_dir, ..NodeSettings::default() }.layers()?;
-    let has_number = layers.effective().any(|(key, ..)| key == "id");
-    if has_number { Ok(layers) } else { layers.flag("--id", "id", "1") }
+    with_id(NodeSettings { config, data_dir, ..NodeSettings::default() }.layers()?)
+}
+
+fn has_id(layers: &Layers) -> bool {
+    layers.effective().any(|(key, ..)| key == "id")
+}
+
+fn with_id(layers: Layers) -> anyhow::Result<Layers> {
+    if has_id(&layers) { Ok(layers) } else { layers.flag("--id", "id", "1") }
+}
+
+/// Returns the configuration of a node, and true if it has a number. If not, the number in it is 1.
+pub(super) fn of_node(settings: &NodeSettings) -> anyhow::Result<(NodeConfig, bool)> {
+    let layers = settings.layers()?;
+    let has_id = has_id(&layers);
+    Ok((resolve(&with_id(layers)?)?, has_id))
 }
 
 /// Returns the data directory of a node on this host.
@@ -216,14 +229,7 @@ pub(super) fn run(verb: Verb) -> anyhow::Result<()> {
         table.render()
     };
     output.show(&shown, text, |shown| shown.iter().map(|setting| setting.key).collect())?;
-    // A node needs a number, but `config show` works without one: the other settings are checked with number 1.
-    if layers.effective().any(|(key, ..)| key == "id") {
-        resolve(&layers)?;
-    } else {
-        output::note("note: id is not set, and a node needs it");
-        resolve(&layers.flag("--id", "id", "1")?)?;
-    }
-    Ok(())
+    resolve(&with_id(layers)?).map(drop)
 }
 
 fn shown(layers: &Layers) -> anyhow::Result<Vec<Setting>> {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use blixard_api::user::UserState;
 use blixard_api::{Client, Target, bootstrap};
 use blixard_node::transport::{PeerAddress, Registry};
-use blixard_api::user::UserState;
 use clap::Args;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -63,6 +63,34 @@ impl NodeAddress {
         self.choose_by(ContextFile::locate(), |name| std::env::var(name).ok().filter(|value| !value.is_empty()))
     }
 
+    /// Returns the flags that make another command ask the same nodes, from any folder.
+    pub(super) fn flags(&self) -> Vec<String> {
+        let absolute = |node: String| match node.parse() {
+            Ok(Target::Registry(path)) => std::path::absolute(path).map_or(node, |path| path.display().to_string()),
+            _ => node,
+        };
+        match self.choose() {
+            Ok(Choice { context: Some(name), .. }) => vec!["--context".to_owned(), name.to_string()],
+            Ok(Choice { nodes, .. }) => {
+                nodes.into_iter().flat_map(|node| ["--addr".to_owned(), absolute(node)]).collect()
+            }
+            // The other command reports the error.
+            Err(_) => Vec::new(),
+        }
+    }
+
+    /// Reads the two flags from the words of an incomplete command line.
+    pub(super) fn among(words: &[&str]) -> Self {
+        let value = |flag: &str| {
+            let after = words.iter().skip_while(|word| **word != flag).nth(1).copied();
+            after.or_else(|| words.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('=')))
+        };
+        Self {
+            address: value("--addr").map(str::to_owned),
+            context: value("--context").and_then(|name| name.parse().ok()),
+        }
+    }
+
     fn choose_by(
         &self,
         file: Option<ContextFile>,
@@ -98,7 +126,7 @@ impl NodeAddress {
     }
 
     /// Connects to the selected nodes, runs `act` with the client, and closes the connection.
-    pub(super) async fn ask<T>(self, act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) async fn ask<T>(&self, act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let choice = self.choose()?;
         let result = ask_chosen(&choice, act).await;
         let Some(name) = choice.context else { return result };

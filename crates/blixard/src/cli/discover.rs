@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use blixard_api::user::UserState;
 use blixard_node::config::NodeConfig;
 use blixard_node::transport::{Neighbour, look_around};
-use blixard_api::user::UserState;
 use blixard_node::{JoinPlan, explain_join, without_tickets};
 use clap::Subcommand;
 
@@ -74,8 +74,17 @@ fn neighbours(found: &[Neighbour]) -> String {
     table.render()
 }
 
+/// Time limit for finding a free node number.
+const NUMBER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
 async fn join(explain: bool, settings: &NodeSettings, output: Output) -> anyhow::Result<()> {
-    let config = config::resolve(&settings.layers()?)?;
+    let (mut config, has_id) = config::of_node(settings)?;
+    if !has_id {
+        // Without an answer, the dry run below reports why there is none.
+        let choosing =
+            tokio::time::timeout(NUMBER_TIMEOUT, blixard_node::choose_node_id(&config, &UserState::locate()?)).await;
+        config.id = choosing.unwrap_or(Ok(config.id))?;
+    }
     let plan = without_secrets(explain_join(&config, &UserState::locate()?).await?);
     let outcome = outcome(&config, &plan);
     let text = |plan: &JoinPlan| {

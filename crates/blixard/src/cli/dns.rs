@@ -1,8 +1,8 @@
 //! DNS records of a cluster. Nodes and clients find the cluster with them.
 
 use anyhow::bail;
+use blixard_api::{Client, Role};
 use blixard_core::NodeId;
-use blixard_api::{Role, Client};
 use blixard_node::transport::{Domain, PeerAddress, dns_record};
 use serde::Serialize;
 

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use blixard_core::NodeId;
-use blixard_api::{Client, ClientError, FaultKind};
-use blixard_node::doctor::{Checkup, Finding, Severity, check_host};
 use blixard_api::user::UserState;
+use blixard_api::{Client, ClientError, FaultKind};
+use blixard_core::NodeId;
+use blixard_node::doctor::{Checkup, Finding, Severity, check_host};
 use clap::Args;
 use futures::future::join_all;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use blixard_core::{NodeId, VmName};
 use blixard_api::{Client, ClientError, EventFilter, EventView};
+use blixard_core::{NodeId, VmName};
 use clap::Args;
 use futures::{StreamExt, pin_mut};
 

@@ -1,35 +1,52 @@
 //! `blixard image`: the images that vms boot from.
 
 mod cache;
+mod checksums;
+mod download;
 mod explain;
+mod import;
+mod library;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use blixard_core::{BlobHash, DiskFormat, DiskPart, ImageKind, ImageName, Manifest, NodeId, Part};
-use blixard_api::{AddImage, BlobView, Client, ComparedView, ImageSource, ImageView};
+use blixard_api::{Client, ImageView};
+use blixard_core::{DiskFormat, DiskPart, ImageKind, ImageName, Manifest, NodeId, Part};
 use clap::{Args, Subcommand, ValueEnum};
-use serde::Serialize;
 
 use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
-use super::files::{self, Sink, Source};
+use super::files::{self, Sink};
 use super::output::{self, Output, Table};
-use super::progress::{ByteBar, StatusLine};
+use super::progress::ByteBar;
 use super::values;
 use crate::failure::{Exit, Failure};
+pub(super) use import::{import_file, import_named, name_after};
 
 /// Commands of `blixard image`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
     /// Add an image to the cluster: a bootable disk, or a Linux kernel with its files.
     #[command(after_help = "Examples:
+  blixard image import debian
+  blixard image import https://example.org/disk.qcow2 --checksum https://example.org/SHA256SUMS
   blixard image import --name debian debian-12.qcow2
   blixard image import --name debian-2 debian-12.7.qcow2 --base debian
   zcat disk.raw.gz | blixard image import --name appliance -
   blixard image import --name tiny --kernel vmlinuz --initrd initrd.gz --cmdline \"console=ttyS0\"")]
-    Import(Import),
+    Import(import::Import),
+    /// List the cloud images of distributions that `blixard image import` and `blixard run` download by name.
+    #[command(after_help = "Examples:
+  blixard image search
+  blixard image search debian")]
+    Search {
+        /// List only images with this word in their name or description.
+        #[arg(value_name = "WORD")]
+        word: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
     /// List the images.
     #[command(after_help = "Examples:
   blixard image list
@@ -168,44 +185,6 @@ pub(super) struct OnNode {
     output: Output,
 }
 
-/// Arguments of `blixard image import`.
-#[derive(Debug, Args)]
-pub(super) struct Import {
-    /// Set the name of the image: lower-case letters, digits, `.`, `_` and `-`.
-    #[arg(long, value_name = "NAME")]
-    name: ImageName,
-    /// A bootable disk: qcow2, raw, VMDK, VDI, VHD or VHDX, also compressed or in an archive such as OVA. Or - for a
-    /// qcow2 or raw disk on standard input.
-    #[arg(value_name = "DISKFILE", required_unless_present = "kernel", conflicts_with = "kernel")]
-    disk: Option<PathBuf>,
-    /// Use this Linux kernel instead of a bootable disk.
-    #[arg(long, value_name = "FILE")]
-    kernel: Option<PathBuf>,
-    /// Use this initial ramdisk with the kernel.
-    #[arg(long, value_name = "FILE", requires = "kernel", conflicts_with = "disk")]
-    initrd: Option<PathBuf>,
-    /// Use this root disk with the kernel, in any format of DISKFILE.
-    #[arg(long, value_name = "FILE", requires = "kernel", conflicts_with = "disk")]
-    root: Option<PathBuf>,
-    /// Pass this command line to the kernel.
-    #[arg(long, value_name = "TEXT", requires = "kernel", conflicts_with = "disk")]
-    cmdline: Option<String>,
-    /// Compare with this image: print how much of the new image a node would fetch that already has this one.
-    #[arg(long, value_name = "NAME")]
-    base: Option<ImageName>,
-    #[command(flatten)]
-    output: Output,
-}
-
-/// New image, and the part of its content that is new.
-#[derive(Debug, Serialize)]
-struct Imported {
-    #[serde(flatten)]
-    image: ImageView,
-    /// `None` if the image has no disk to compare.
-    compared: Option<ComparedView>,
-}
-
 /// Part of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum PartName {
@@ -233,7 +212,8 @@ impl PartName {
 /// Runs `blixard image`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
-        Verb::Import(import) => import_image(node, import).await,
+        Verb::Import(import) => import::run(node, import).await,
+        Verb::Search { word, output } => library::search(word.as_deref(), output).await,
         Verb::List { output } => {
             let names = |images: &Vec<ImageView>| images.iter().map(|image| image.name.clone()).collect();
             node.ask(async |client| output.show(&client.images().await?, |images| images_text(images), names)).await
@@ -279,96 +259,6 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             }
             node.ask(async |client| export(client, &name, part, &file).await).await
         }
-    }
-}
-
-async fn import_image(node: NodeAddress, import: Import) -> anyhow::Result<()> {
-    let Import { name, disk, kernel, initrd, root, cmdline, base, output } = import;
-    let paths = [&disk, &kernel, &initrd, &root].into_iter().flatten();
-    if paths.filter(|path| files::is_stdio(path)).count() > 1 {
-        bail!(Failure::usage("only one of the files can be standard input"));
-    }
-    // Opens all files before the first upload, so that a mistyped name is found early.
-    let open = async |path: &Option<PathBuf>| match path {
-        Some(path) => Source::open(path).await.map(Some),
-        None => Ok(None),
-    };
-    let open_disk = async |path: &Option<PathBuf>| match path {
-        Some(path) => Source::open_disk(path).await.map(Some),
-        None => Ok(None),
-    };
-    let (kernel, initrd) = (open(&kernel).await?, open(&initrd).await?);
-    let (disk, root) = (open_disk(&disk).await?, open_disk(&root).await?);
-    node.ask(async |client| {
-        if let Some(base) = &base {
-            ensure_comparable(&client.image(base).await?)?;
-        }
-        let send = async |source: Option<Source>| -> anyhow::Result<Option<BlobHash>> {
-            match source {
-                Some(source) => Ok(Some(upload(client, source).await?.hash)),
-                None => Ok(None),
-            }
-        };
-        let source = match (send(disk).await?, send(kernel).await?) {
-            (Some(disk), _) => ImageSource::Disk { disk },
-            (None, Some(kernel)) => {
-                let (initrd, root) = (send(initrd).await?, send(root).await?);
-                ImageSource::Kernel { kernel, initrd, root, cmdline: cmdline.unwrap_or_default() }
-            }
-            (None, None) => bail!(Failure::usage("name a disk or a kernel to import")),
-        };
-        let line = StatusLine::start();
-        line.set(&format!("the node is checking image {name}"));
-        let image = client.add_image(&AddImage { name, source }).await?;
-        let compared = match ensure_comparable(&image) {
-            Ok(()) => {
-                let compared = client.compare_images(&image.name, base.as_ref()).await;
-                Some(compared.with_context(|| format!("image {} is imported; compare it", image.name))?)
-            }
-            // A failed comparison is reported only if the user asked for one.
-            Err(error) if base.is_some() => return Err(error.context(format!("image {} is imported", image.name))),
-            Err(_) => None,
-        };
-        drop(line);
-        output.show(&Imported { image, compared }, imported_text, |imported| name_of(&imported.image))
-    })
-    .await
-}
-
-/// Fails if the image has no disk that can be compared with others.
-fn ensure_comparable(image: &ImageView) -> anyhow::Result<()> {
-    let name = &image.name;
-    match image.manifest.disk() {
-        Some(disk) if disk.chunks.is_some() => Ok(()),
-        Some(_) => bail!(Failure::usage(format!("the disk of image {name} is too large to compare"))),
-        None => bail!(Failure::usage(format!("image {name} has no disk to compare"))),
-    }
-}
-
-fn imported_text(imported: &Imported) -> String {
-    let Imported { image, compared } = imported;
-    let (kind, size) = (kind_word(image.kind), output::bytes(image.bytes));
-    let mut text = format!("image {} is imported: {kind}, {size}, id {}\n", image.name, image.id.short());
-    if let Some(ComparedView { base, zero_bytes, known_bytes, fresh_bytes, repeated_bytes }) = compared {
-        let fresh = output::bytes(*fresh_bytes);
-        let known = match base {
-            Some(base) => format!("{fresh} are new, and {} are in {base}", output::bytes(*known_bytes)),
-            None => format!("{fresh} are data"),
-        };
-        let (repeated, zeros) = (output::bytes(*repeated_bytes), output::bytes(*zero_bytes));
-        text += &format!("of its disk, {known}; {repeated} are duplicates, and {zeros} are zeros\n");
-    }
-    text
-}
-
-async fn upload(client: &Client, source: Source) -> anyhow::Result<BlobView> {
-    let (name, failure) = (source.name().to_owned(), source.failure());
-    let bar = ByteBar::start(&name, source.bytes_total());
-    let sent = client.upload(source.into_stream(bar.clone())).await;
-    bar.remove();
-    match (sent, failure.take()) {
-        (_, Some(error)) => Err(error).with_context(|| format!("read {name}")),
-        (sent, None) => Ok(sent?),
     }
 }
 

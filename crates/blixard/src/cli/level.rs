@@ -1,7 +1,7 @@
 //! The feature level of a cluster and the nodes that hold it back, for `cluster status` and `cluster upgrade`.
 
-use blixard_core::{FeatureLevel, LEVEL_LABEL, LevelObstacle, NodeId};
 use blixard_api::{ClusterView, LevelView, NodeState, NodeView};
+use blixard_core::{FeatureLevel, LEVEL_LABEL, LevelObstacle, NodeId};
 use serde::Serialize;
 
 use super::output;

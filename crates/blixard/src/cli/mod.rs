@@ -36,6 +36,7 @@ mod status;
 mod traces;
 mod transfer;
 mod upgrade;
+mod usage;
 mod values;
 mod vm;
 mod voters;
@@ -45,7 +46,6 @@ use std::fmt::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use blixard_node::without_tickets;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::failure::{EXIT_CODES, Exit, Failure};
@@ -53,6 +53,7 @@ use connect::NodeAddress;
 pub(crate) use output::report;
 use traces::Traces;
 use tracing::Instrument;
+use usage::{exit_with, with_other_groups, without_harmful_tips};
 
 /// Turn Linux hosts in any location into one VM cluster.
 #[derive(Debug, Parser)]
@@ -69,10 +70,16 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Create a vm from an image, and open a shell in it. Downloads the images of well-known distributions.
+    #[command(after_help = "Examples:
+  blixard run debian
+  blixard run fedora --name build --memory 4G --disk 20G
+  blixard run debian -- uname -a")]
+    Run(Box<vm::run::Run>),
     /// Run a node on this host until it receives a signal to stop.
     #[command(after_help = "Examples:
-  blixard node --id 1 --bind 127.0.0.1:7001 --data-dir ./data1                             create a cluster
-  blixard node --id 2 --bind 127.0.0.1:7002 --data-dir ./data2 --peers 127.0.0.1:7001      join a cluster
+  blixard node --bind 127.0.0.1:7001 --data-dir ./data1                             create a cluster
+  blixard node --bind 127.0.0.1:7002 --data-dir ./data2 --peers 127.0.0.1:7001      join a cluster
   blixard node --id 3 --join $(blixard cluster token create --addr 127.0.0.1:7001)
   blixard node --config /etc/blixard/blixard.toml --log-format json")]
     Node(node::NodeArgs),
@@ -142,6 +149,10 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Create, run and watch virtual machines.
     #[command(subcommand)]
     Vm(vm::Verb),
+    /// Print a configuration with which `ssh web.blixard`, scp, rsync and editors reach the guests.
+    #[command(after_help = "Examples:
+  blixard ssh-config >> ~/.ssh/config")]
+    SshConfig,
     /// Show events of the cluster: changes of vms, images and nodes, and the client that caused each.
     #[command(after_help = "Examples:
   blixard events                        the last 50 events
@@ -158,6 +169,16 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard completions zsh > ~/.zfunc/_blixard       a folder in fpath
   blixard completions fish > ~/.config/fish/completions/blixard.fish")]
     Completions(shell::CompletionsArgs),
+    /// Print the version.
+    #[command(after_help = "Examples:
+  blixard version")]
+    Version,
+    /// Print the names that may follow an incomplete command line. Completion scripts run this.
+    #[command(hide = true)]
+    Names {
+        /// The command line up to the cursor.
+        line: String,
+    },
     /// Write manual pages. Packages already contain them.
     #[command(hide = true)]
     Man(shell::ManArgs),
@@ -185,7 +206,8 @@ impl Verb {
         match self {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
-            Self::Completions(_) | Self::Man(_) | Self::Guard { .. } => true,
+            Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
+            Self::Run(_) | Self::SshConfig => false,
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -199,6 +221,19 @@ const EXAMPLES: &str = "Examples:
   blixard image import --name debian debian.qcow2  add an image
   blixard vm create web --image debian             run a vm from it
   blixard vm console web                           connect to its serial console";
+
+/// Text for the program's name alone.
+const FIRST_STEPS: &str = "Blixard turns Linux hosts in any location into one VM cluster.
+
+Usage: blixard <COMMAND>
+
+  blixard node --data-dir DIR      run a node on this host; the first one creates a cluster
+  blixard run debian               create a vm, and open a shell in it
+  blixard vm list                  list the vms
+  blixard vm ssh NAME              open a shell in a vm
+  blixard cluster token create     print a ticket with which another host joins
+
+`blixard --help` lists all commands.";
 
 /// Returns the text after the help of the whole program: examples and exit codes.
 fn closing_help() -> String {
@@ -232,72 +267,12 @@ fn with_short_names(mut command: clap::Command) -> clap::Command {
     command
 }
 
-/// Returns the full command lines of all commands with this name, from all groups.
-fn verbs_named(command: &clap::Command, name: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
-        let path = format!("{} {}", command.get_name(), inner.get_name());
-        if inner.get_name() == name || inner.get_all_aliases().any(|alias| alias == name) {
-            found.push(path);
-        }
-        let deeper = verbs_named(inner, name).into_iter();
-        found.extend(deeper.map(|found| format!("{} {found}", command.get_name())));
-    }
-    found
-}
-
-/// Extends the error about an unknown command with the groups that have a command of that name.
-fn with_other_groups(mut error: clap::Error, command: &clap::Command) -> clap::Error {
-    use clap::error::{ContextKind, ContextValue};
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
-    let found = verbs_named(command, name);
-    if !found.is_empty() {
-        let tips = found.into_iter().map(|path| format!("there is `{path}`").into());
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.collect()));
-    }
-    error
-}
-
-/// Commands that are never suggested for a word that only looks like them.
-const HARMFUL: [&str; 10] = ["cancel", "delete", "gc", "leave", "recover", "remove", "restart", "revoke", "rm", "stop"];
-
-fn without_harmful_tips(mut error: clap::Error) -> clap::Error {
-    use clap::error::{ContextKind, ContextValue};
-    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
-        similar.retain(|name| !HARMFUL.contains(&name.as_str()));
-        if !similar.is_empty() {
-            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
-        }
-    }
-    error
-}
-
-/// Returns the text of an error about the command line without tickets, or `None` if clap's own text shows none. A
-/// mistyped ticket still contains its secret.
-fn text_without_tickets(error: &mut clap::Error) -> Option<String> {
-    use clap::error::{ContextKind, ContextValue, ErrorKind};
-    let text = error.render().to_string();
-    let argument = error.get(ContextKind::InvalidArg);
-    let takes_ticket = matches!(argument, Some(ContextValue::String(name)) if name.contains("<TICKET>"));
-    if takes_ticket && error.kind() == ErrorKind::ValueValidation {
-        // `without_tickets` does not recognize every part of a ticket.
-        error.insert(ContextKind::InvalidValue, ContextValue::String("(hidden)".to_owned()));
-    }
-    let shown = without_tickets(&error.render().to_string());
-    (shown != text).then_some(shown)
-}
-
-/// Prints an error about the command line, or the help that was asked for, and ends the process.
-fn exit_with(mut error: clap::Error) -> ! {
-    if let Some(text) = text_without_tickets(&mut error) {
-        output::note(text.trim_end());
-        std::process::exit(error.exit_code());
-    }
-    error.exit()
-}
-
 /// Parses the command line. Ends the process when it only asks for help or is wrong.
 pub(crate) fn parse() -> Cli {
+    if std::env::args_os().len() == 1 {
+        output::note(FIRST_STEPS);
+        std::process::exit(Exit::Usage as i32);
+    }
     let mut command = command();
     let matches = command.try_get_matches_from_mut(std::env::args_os());
     let matches = matches.unwrap_or_else(|error| exit_with(without_harmful_tips(with_other_groups(error, &command))));
@@ -327,6 +302,10 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Client(verb) => client::run(verb),
         Verb::Context(verb) => context::run(&node, verb),
         Verb::Completions(args) => shell::completions(command(), &args),
+        Verb::Version => output::print(command().render_version().as_bytes()),
+        Verb::Names { line } => block_on(shell::names(&line)),
+        Verb::SshConfig => vm::ssh::print_config(&node),
+        Verb::Run(run) => ask(&full_name, vm::run::run(node, *run)),
         Verb::Man(args) => shell::man(command(), &args),
         Verb::Api(verb) => ask(&full_name, api::run(node, verb)),
         Verb::Cluster(ClusterVerb::WithNode(verb)) => ask(&full_name, cluster::run(node, verb)),
@@ -377,27 +356,6 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    #[test]
-    fn usage_errors_hide_tickets() {
-        let ticket = format!("blixard{}", "a2b3c4d5".repeat(16));
-        let (capitals, part) = (ticket.to_uppercase(), &ticket[100..]);
-        let cases: [&[&str]; 6] = [
-            &["blixard", "node", "--join", &ticket],
-            &["blixard", "node", "--join", part],
-            &["blixard", "node", "--peers", &ticket[1..]],
-            &["blixard", "context", "add", "lab", &capitals],
-            &["blixard", "cluster", "status", &ticket],
-            &["blixard", &ticket],
-        ];
-        for arguments in cases {
-            let mut error = command().try_get_matches_from(arguments).expect_err("the ticket is mistyped or misplaced");
-            let text = text_without_tickets(&mut error).expect("clap repeats the argument");
-            assert!(text.starts_with("error: ") && !text.to_lowercase().contains("a2b3"), "{arguments:?}: {text}");
-        }
-        let mut other = command().try_get_matches_from(["blixard", "node", "--id", "0"]).expect_err("0 is invalid");
-        assert_eq!(text_without_tickets(&mut other), None);
-    }
-
     fn visit(command: &clap::Command, path: &str, check: &dyn Fn(&clap::Command, &str)) {
         check(command, path);
         for inner in command.get_subcommands().filter(|inner| inner.get_name() != "help") {
@@ -417,7 +375,18 @@ mod tests {
         "blixard man",
         "blixard node",
         "blixard relay",
+        "blixard names",
+        "blixard run",
+        "blixard ssh-config",
+        "blixard version",
         "blixard vm console",
+        "blixard vm cp",
+        "blixard vm exec",
+        "blixard vm forward",
+        "blixard vm screen",
+        "blixard vm ssh",
+        "blixard vm ssh-login",
+        "blixard vm ssh-proxy",
         "blixard vm logs",
     ];
 

@@ -2,12 +2,16 @@
 
 use anyhow::{Context, anyhow};
 use blixard_api::user::UserState;
-use blixard_node::{Ended, Node, StartError};
+use blixard_core::{NodeId, Rejection};
+use blixard_node::config::NodeConfig;
+use blixard_node::transport::Registry;
+use blixard_node::{Ended, JoinRefusal, Node, StartError, choose_node_id};
 use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::config::{self, NodeSettings};
 use super::log::{self, LogFormat};
+use super::output;
 use super::traces::Traces;
 use crate::failure::{Exit, Failure};
 
@@ -43,23 +47,26 @@ impl StopSignals {
 
 /// Runs the node.
 pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
-    let config = config::resolve(&args.settings.layers()?)?;
+    let (config, has_id) = config::of_node(&args.settings)?;
     let endpoint = config.tracing.otlp_endpoint.as_deref();
+    let name = if has_id { format!("node {}", config.id) } else { format!("node at {}", config.bind) };
     // Dropping this value after the node has stopped sends the remaining spans.
-    let traces = endpoint.map(|endpoint| Traces::start(endpoint, format!("node {}", config.id))).transpose();
+    let traces = endpoint.map(|endpoint| Traces::start(endpoint, name)).transpose();
     let traces = traces.map_err(|error| Failure::usage(format!("{error:#}")))?;
     log::start(log::NODE_FILTER, args.log_format, traces.as_ref())?;
     let mut signals = StopSignals::listen()?;
-    let id = config.id;
-    let node = tokio::select! {
-        started = Node::start(config, UserState::locate()?) => started.map_err(start_failure)?,
+    let (node, id) = tokio::select! {
+        started = start(config, has_id, UserState::locate()?) => started.map_err(start_failure)?,
         // Joining waits for as long as the other nodes are unreachable. An aborted start leaves no more behind than a
         // crash would, and the next start continues from that.
         name = signals.received() => {
-            tracing::info!("{name} received before node {id} had started");
+            tracing::info!("{name} received before the node had started");
             return Ok(());
         }
     };
+    if matches!(args.log_format, LogFormat::Pretty) {
+        output::note(&next_steps(&node, id));
+    }
     let ended = tokio::select! {
         ended = node.ended() => Some(ended),
         name = signals.received() => {
@@ -84,6 +91,32 @@ pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
         Some(Ended::Removed(id)) => Err(removed(format!("node {id} is no longer part of the cluster"))),
         Some(Ended::Failed(reason)) => Err(anyhow!("node {id} failed: {reason}")),
     }
+}
+
+/// Starts the node. Without `has_id`, it takes the number of its data directory, or a free one.
+async fn start(mut config: NodeConfig, has_id: bool, user: UserState) -> Result<(Node, NodeId), StartError> {
+    if !has_id {
+        config.id = choose_node_id(&config, &user).await?;
+    }
+    loop {
+        config.id = match Node::start(config.clone(), user.clone()).await {
+            // Another node has taken the number meanwhile.
+            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_)))) if !has_id => {
+                choose_node_id(&config, &user).await?
+            }
+            // An earlier process was admitted, and ended before it had recorded that.
+            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id)))) if !has_id => id,
+            started => return Ok((started?, config.id)),
+        };
+    }
+}
+
+fn next_steps(node: &Node, id: NodeId) -> String {
+    let addresses = Registry::read(node.registry()).map(|registry| registry.address().addresses).unwrap_or_default();
+    let at = addresses.first().map_or_else(String::new, |address| format!(" at {address}"));
+    format!(
+        "Node {id} is ready{at}.\n  Get a shell in a new vm: blixard run debian\n  Add a host:              blixard cluster token create"
+    )
 }
 
 fn removed(message: String) -> anyhow::Error {

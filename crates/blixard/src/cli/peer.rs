@@ -2,8 +2,8 @@
 
 mod reach;
 
-use blixard_core::NodeId;
 use blixard_api::{PathKind, PeerView};
+use blixard_core::NodeId;
 use clap::Subcommand;
 
 use super::connect::NodeAddress;

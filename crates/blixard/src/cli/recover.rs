@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
-use blixard_core::NodeId;
 use blixard_api::{Client, ClientError, RecoveryView};
+use blixard_core::NodeId;
 use clap::Args;
 
 use super::output::{self, Output, Table};

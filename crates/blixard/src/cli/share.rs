@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_core::{Part, ShareId};
 use blixard_api::{Client, CreateShare, NodeSharesView, ShareState};
+use blixard_core::{Part, ShareId};
 use blixard_node::shares::{PackError, Packed};
 use bytes::Bytes;
 use clap::Args;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::{Role, Client, ClusterView, NodeState, NodeView};
+use blixard_api::{Client, ClusterView, NodeState, NodeView, Role};
 use serde::Serialize;
 
 use super::level::LevelStatus;

@@ -4,8 +4,8 @@ mod text;
 
 use std::time::{Duration, Instant};
 
-use blixard_core::{ImageName, NodeId};
 use blixard_api::{Client, LimitsView, NodeTransfersView, QueuedState, QueuedView, SetLimits, TransferOrder};
+use blixard_core::{ImageName, NodeId};
 use clap::{Args, Subcommand};
 
 use super::connect::NodeAddress;
@@ -203,8 +203,8 @@ fn limits_text(view: &LimitsView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::EndpointId;
     use blixard_api::{PeerLimitsView, TransferStatsView};
+    use blixard_core::EndpointId;
 
     use super::text::tests::queued;
     use super::*;

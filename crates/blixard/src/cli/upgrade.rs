@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use blixard_api::{Client, ClusterView, ImageView, NodeState, NodeView, Role, VmView};
 use blixard_core::{NodeId, Release, VmName, VmPhase};
-use blixard_api::{Role, Client, ClusterView, ImageView, NodeState, NodeView, VmView};
 use serde::Serialize;
 
 use super::level::LevelStatus;

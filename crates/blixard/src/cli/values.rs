@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use blixard_core::{NodeId, RestartPolicy};
 use blixard_api::Target;
+use blixard_core::{NodeId, RestartPolicy};
 use blixard_node::transport::{Domain, Ticket};
 
 /// Word for "no limit", for all limits that can be removed.
@@ -47,7 +47,7 @@ pub(super) fn bind(text: &str) -> Result<SocketAddr, String> {
 /// Parses the host and port of another node, or a DNS name under which nodes are published.
 pub(super) fn peer(text: &str) -> Result<String, String> {
     match text.parse() {
-        Ok(Target::HostPort(peer)) => Ok(peer),
+        Ok(Target::HostPort(peer)) if peer == text => Ok(peer),
         Ok(Target::Domain(domain)) => Ok(domain.to_string()),
         Err(error) if Domain::is_meant(text) => Err(error.to_string()),
         _ => {

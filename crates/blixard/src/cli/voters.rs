@@ -1,7 +1,7 @@
 //! Output of `blixard cluster voters`: the voters, then the failures that the cluster survives.
 
+use blixard_api::{ClusterView, NodeView, Role};
 use blixard_core::Resources;
-use blixard_api::{Role, ClusterView, NodeView};
 
 use super::output::Table;
 use super::status;

@@ -44,10 +44,11 @@ fn every_command_shows_examples() {
                     voters|completions|config show|context add|context list|context remove|context show|context \
                     use|doc create|doc delete|doc export|doc get|doc join|doc leave|doc list|doc ls|doc set|doc \
                     share|doc watch|doctor|events|fetch|image cache|image delete|image explain|image export|image \
-                    fetch|image gc|image import|image list|image pin|image show|image unpin|image verify|net \
-                    check|node|peer list|peer path|peer ping|peer trace|relay|share|transfer cancel|transfer \
-                    limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|vm console|vm \
-                    create|vm delete|vm explain|vm list|vm logs|vm restart|vm start|vm status|vm stop";
+                    fetch|image gc|image import|image list|image pin|image search|image show|image unpin|image verify|net \
+                    check|node|peer list|peer path|peer ping|peer trace|relay|run|share|ssh-config|transfer cancel|transfer \
+                    limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|version|vm \
+                    console|vm cp|vm create|vm delete|vm exec|vm explain|vm forward|vm list|vm logs|vm rename|vm \
+                    restart|vm screen|vm set|vm ssh|vm start|vm status|vm stop";
     assert_eq!(seen.join("|"), expected);
 }
 
@@ -208,7 +209,6 @@ fn missing_arguments_are_named() {
         (&["vm", "stop"], "NAME"),
         (&["vm", "dance", "web"], "dance"),
         (&["cluster", "status"], "--addr"),
-        (&["node"], "--id"),
     ] {
         let ran = env.run(arguments).ends_with(2);
         assert!(ran.stderr.contains(expected_text), "{arguments:?}: {expected_text:?} is missing: {ran:?}");

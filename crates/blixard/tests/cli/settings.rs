@@ -51,7 +51,7 @@ fn invalid_settings_are_named_with_their_file() {
 #[test]
 fn config_show_works_without_a_node_number() {
     let ran = TestEnv::new().run(&["config", "show"]).ends_with(0);
-    assert!(ran.stderr.contains("id is not set") && ran.stdout.contains("data_dir"), "{ran:?}");
+    assert!(ran.stderr.is_empty() && ran.stdout.contains("data_dir"), "{ran:?}");
 }
 
 #[test]

@@ -83,7 +83,10 @@ fn a_killed_fetch_resumes() {
     };
     let mut before = 0;
     for _ in 0..2 {
-        let mut fetching = outside(&env, &["fetch", &ticket]).stderr(std::process::Stdio::null()).spawn().unwrap();
+        let progress = std::fs::File::create(env.path("progress")).unwrap();
+        let mut fetching = outside(&env, &["fetch", &ticket]).stderr(progress).spawn().unwrap();
+        let has_line = || std::fs::read_to_string(env.path("progress")).unwrap().contains("big: ").then_some(());
+        eventually("a progress line without a terminal", has_line);
         let enough = before + (2 << 20);
         before = eventually("the next part of the file", || received().filter(|bytes| *bytes >= enough));
         signal(&fetching, nix::sys::signal::Signal::SIGKILL);
@@ -94,7 +97,6 @@ fn a_killed_fetch_resumes() {
     let fetched = fetch(&env, &[&ticket]).ends_with(0);
     let kept: u64 = before >> 20;
     assert!(fetched.stdout.contains(&"of which ".to_owned()) && kept >= 4, "{fetched:?}");
-    assert!(fetched.stderr.contains("big: "), "no progress lines without a terminal: {fetched:?}");
     assert!(std::fs::read(env.path("elsewhere/big")).unwrap() == content);
     assert_eq!(received(), None);
 }

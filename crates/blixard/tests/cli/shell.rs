@@ -6,12 +6,17 @@ use crate::program::session::Session;
 use crate::test_node::{CommandResult, TestEnv};
 
 #[test]
-fn bash_completes_commands_and_flags() {
+fn bash_completes_commands_flags_and_names() {
     let env = TestEnv::new();
+    let _node = env.node();
+    env.run(&["image", "import", &env.disk("tiny.raw", 1)]).ends_with(0);
+    env.run(&["vm", "create", "webshop", "--image", "tiny", "--no-start"]).ends_with(0);
     let script = env.write("blixard.bash", env.run(&["completions", "bash"]).ends_with(0).stdout);
-    let mut bash = Command::new("bash");
+    let mut bash = Command::new("/bin/bash");
     bash.args(["--noprofile", "--norc", "-i"]).env("INPUTRC", "/dev/null").env("PS1", "> ").env("TERM", "dumb");
     bash.env("HOME", env.path("")).current_dir(env.path(""));
+    bash.envs(env.command(&[]).get_envs().filter_map(|(name, value)| Some((name, value?))));
+    bash.env("PATH", std::path::Path::new(crate::program::PROGRAM).parent().unwrap());
     let mut session = Session::start_command(bash);
     session.press(format!("source {script} && echo is-\"\"there\n").as_bytes());
     session.sees("is-there");
@@ -19,6 +24,8 @@ fn bash_completes_commands_and_flags() {
         ("blixard clus\tstat\t--sta\t", "blixard cluster status --stale"),
         ("blixard vm create --anti\t", "blixard vm create --anti-affinity"),
         ("blixard vm list --output ya\t", "blixard vm list --output yaml"),
+        ("blixard vm stop w\t", "blixard vm stop webshop"),
+        ("blixard vm create db --image \t", "blixard vm create db --image tiny"),
     ] {
         session.press(typed.as_bytes());
         session.sees(completed);

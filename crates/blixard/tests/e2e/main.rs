@@ -7,6 +7,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test fails by panicking, and prints its measurements")]
 
+mod access;
 mod catalogs;
 mod clocks;
 mod cluster;
@@ -16,6 +17,7 @@ mod disks;
 mod dns;
 mod doctor;
 mod documents;
+mod firmware;
 mod forwarding;
 mod full_disk;
 mod guests;

@@ -103,7 +103,7 @@ impl TestEnv {
     pub(crate) fn command_of(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = command_of(program, arguments);
         command.env("BLIXARD_STATE_DIR", self.path("state")).env("BLIXARD_CONFIG_DIR", self.path("config"));
-        command.current_dir(self.dir.path());
+        command.env("XDG_CACHE_HOME", self.path("cache")).current_dir(self.dir.path());
         command
     }
 

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::vms::{CHUNKS_WAITING_MAX, streamed};
 use super::{Freshness, Json, Query, Server};
-use blixard_api::{Fault, AuditView};
+use blixard_api::{AuditView, Fault};
 
 /// Selects entries of the audit trail.
 #[derive(Debug, Clone, Copy, schemars::JsonSchema, Deserialize)]

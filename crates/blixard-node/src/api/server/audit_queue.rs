@@ -4,7 +4,9 @@
 //! the node acts first. It records the actions as soon as there is a leader, in the order in which they happened. If
 //! the node dies before that, the audit trail lacks the waiting entries. The node's own log output still has them.
 
-use blixard_core::{Actor, AuditOperation, Change, Command, ContentHash, EndpointId, ImageId, RequestId, RequestKey, ConsensusError};
+use blixard_core::{
+    Actor, AuditOperation, Change, Command, ConsensusError, ContentHash, EndpointId, ImageId, RequestId, RequestKey,
+};
 use tokio::sync::mpsc;
 
 use super::Server;

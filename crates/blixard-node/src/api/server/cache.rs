@@ -6,7 +6,7 @@ use blixard_core::{AuditOperation, ImageId, NodeId, Rejection};
 use super::forward::ById;
 use super::{Json, RequestContext, Server, peer_client};
 use crate::agent::{CachedImage, VerifyState};
-use blixard_api::{Fault, FaultKind, CachedView, CollectedView, NodeCacheView, VerificationView, VerifiedState};
+use blixard_api::{CachedView, CollectedView, Fault, FaultKind, NodeCacheView, VerificationView, VerifiedState};
 
 pub(super) async fn list(State(server): State<Server>, context: RequestContext) -> Json<Vec<NodeCacheView>> {
     let silent =

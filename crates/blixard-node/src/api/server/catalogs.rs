@@ -4,8 +4,8 @@ use axum::extract::State;
 use blixard_core::{AuditOperation, DocumentName, ImageName};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use blixard_api::{Fault, FaultKind, CatalogView, OriginView, PublishImage, PublishedView, PullImage, PullView};
 use crate::catalogs::{Catalog, NOTE_CHARS_MAX, PublishedImage, PullError, PullState};
+use blixard_api::{CatalogView, Fault, FaultKind, OriginView, PublishImage, PublishedView, PullImage, PullView};
 
 impl From<PullError> for Fault {
     fn from(error: PullError) -> Self {

@@ -4,7 +4,7 @@ use axum::extract::State;
 use blixard_core::{Change, Client, EndpointId};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use blixard_api::{Fault, ClientView, GrantClient};
+use blixard_api::{ClientView, Fault, GrantClient};
 use blixard_runtime::clock;
 
 fn view(client: &Client) -> ClientView {

@@ -5,7 +5,7 @@ use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
 
 use super::view::GroupStatus;
 use super::{Body, Freshness, Json, Path, Query, Server};
-use blixard_api::{Fault, FaultKind, ClusterView, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
+use blixard_api::{ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
 
 pub(super) async fn show(
     State(server): State<Server>,

@@ -7,7 +7,7 @@ use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 
 use super::{Freshness, Json, Path, Query, RequestContext, Server};
-use blixard_api::{Fault, FaultKind, ComparedView};
+use blixard_api::{ComparedView, Fault, FaultKind};
 
 /// Selects the image to compare with.
 #[derive(Debug, Clone, schemars::JsonSchema, Deserialize)]

@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::forward::ById;
 use super::{Query, RequestContext, Server};
-use blixard_api::headers::CONSOLE_UPGRADE;
 use blixard_api::console::{ConsolePosition, ConsoleQuery, bytes_after};
+use blixard_api::headers::CONSOLE_UPGRADE;
 use blixard_api::{Fault, FaultKind};
 
 /// Most bytes of recent output that are kept for a client that reconnects: several screens of text.

@@ -10,9 +10,9 @@ use futures::StreamExt;
 
 use super::cluster::margin;
 use super::{Json, Server, queue, reach};
-use blixard_api::{bootstrap, Fault, PingView, QueuedState};
 use crate::api::join::last_key_conflict;
 use crate::doctor::{self, Checkup, Facts, Group, Host, Net, Peer, Transfer};
+use blixard_api::{Fault, PingView, QueuedState, bootstrap};
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
 use blixard_transport::{PathKind, Protocol};

@@ -16,8 +16,11 @@ use tokio::sync::mpsc;
 
 use super::vms::{CHUNKS_WAITING_MAX, streamed};
 use super::{BYTES, Body, Json, Path, Query, RequestContext, Server};
-use blixard_api::{Fault, FaultKind, ConfigFileView, CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, JoinDocument, OriginView};
 use crate::documents::{DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX};
+use blixard_api::{
+    ConfigFileView, CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault,
+    FaultKind, JoinDocument, OriginView,
+};
 use blixard_runtime::clock;
 
 /// Time for which changes are collected before a watcher is updated, because each update reads every watched key.

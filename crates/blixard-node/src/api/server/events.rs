@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::vms::streamed;
 use super::{Freshness, Json, Query, Server};
-use blixard_api::{Fault, EventView};
+use blixard_api::{EventView, Fault};
 
 /// Most lines that wait for a slow reader.
 const LINES_WAITING_MAX: usize = 64;

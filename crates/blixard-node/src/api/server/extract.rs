@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::handler::BoxedHandler;
 use super::{BYTES, Body, Path, Query, RequestContext, body_limit, peer, routes};
-use blixard_api::headers::REQUEST_HEADER;
 use blixard_api::Fault;
+use blixard_api::headers::REQUEST_HEADER;
 
 /// Returns a router for all requests of the API and between members. It parses all inputs of a request, and then sends
 /// an empty response.

@@ -18,7 +18,7 @@ use http_body_util::BodyExt;
 use super::view::GroupStatus;
 use super::{BYTES, Body, Freshness, Json, Path, Query, RequestContext, Server};
 use crate::agent::FreeSpaceError;
-use blixard_api::{Fault, FaultKind, AddImage, BlobView, BootView, ImageSource, ImageView, PrefetchView};
+use blixard_api::{AddImage, BlobView, BootView, Fault, FaultKind, ImageSource, ImageView, PrefetchView};
 use blixard_blobs::{ImportError, ImportedBlob};
 use blixard_runtime::clock;
 use blixard_runtime::metrics::outcome;
@@ -148,6 +148,8 @@ pub(super) async fn add(
             (Manifest::Kernel { kernel: kernel_part, initrd, root, cmdline }, index)
         }
     };
+    let mode =
+        crate::agent::boot_mode_of(&server.inner.images, &manifest).await?.map_err(|error| refused("disk", error))?;
     let id = manifest.id();
     let me = server.inner.me;
     let importing = server.inner.agent.import(id, &manifest).await?;
@@ -160,7 +162,7 @@ pub(super) async fn add(
         holders: [me].into(),
         wanted: Default::default(),
     };
-    let added = server.change(context, Change::AddImage(image)).await;
+    let added = server.change(context, Change::add_image(image, mode)).await;
     if added.is_err() {
         // The change may have been written anyway. Until this node has applied it, the agent would treat the image as
         // unwanted and remove it. If the change was not written after all, the agent removes the image once `importing`
@@ -241,6 +243,7 @@ fn view(state: &blixard_core::State, image: &Image, seen: Option<&GroupStatus>) 
         prefetches: state.prefetches_of(image.id).map(prefetch).collect(),
         used_by: state.vms_using(image.id).map(|vm| vm.name.clone()).collect(),
         added_at: image.added_at,
+        boot_mode: state.boot_mode_of_image(image.id),
         boot: state.boots.get(&image.id).map(|record| BootView {
             bytes: record.bytes(),
             places: record.ranges.len(),

@@ -15,6 +15,7 @@ mod documents;
 mod events;
 pub(crate) mod extract;
 mod forward;
+mod guests;
 mod handler;
 mod images;
 mod leadership;
@@ -49,14 +50,14 @@ use http::StatusCode;
 use http::request::Parts;
 use tracing::{Instrument, info_span};
 
-use blixard_api::headers::REQUEST_HEADER;
-use blixard_api::{Fault, FaultKind};
 use crate::agent::Agent;
 use crate::catalogs::Catalogs;
 use crate::documents::Documents;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use audit_queue::AuditQueue;
+use blixard_api::headers::REQUEST_HEADER;
+use blixard_api::{Fault, FaultKind};
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
@@ -114,13 +115,21 @@ struct Inner {
     /// Actions for clients that wait to be recorded in the audit trail.
     audit_queue: AuditQueue,
     consoles: Consoles,
+    /// Places for the tunnels that this node forwards to each other member.
+    tunnels: Mutex<BTreeMap<EndpointId, Arc<tokio::sync::Semaphore>>>,
 }
 
 impl Server {
     pub(crate) fn new(services: ApiServices) -> Self {
         let audit_queue = AuditQueue::new(services.raft.clone());
         Self {
-            inner: Arc::new(Inner { services, uploads: Mutex::default(), audit_queue, consoles: Consoles::default() }),
+            inner: Arc::new(Inner {
+                services,
+                uploads: Mutex::default(),
+                audit_queue,
+                consoles: Consoles::default(),
+                tunnels: Mutex::default(),
+            }),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Requests of this node to other members, over the `blixard/peer/1` protocol. The other side is `peer.rs`.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body as RawBody;
@@ -14,15 +15,16 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::Server;
 use super::view::STATUS_TIMEOUT;
+use super::{Server, guests};
+use crate::api::relay::{carry, relay};
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, FaultKind, LiveView};
-use crate::api::relay::relay;
 use blixard_consensus::GroupView;
 use blixard_transport::http as wire;
-use blixard_transport::{Protocol, Transport};
+use blixard_transport::{Connection, Protocol, Transport};
 
 /// Largest JSON response of a member: a group of 1,000 nodes.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
@@ -31,6 +33,8 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most nodes that are queried at once. The responses of many more would only wait for each other.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
+/// Most tunnels that are forwarded to one member. Each takes a connection, and a member accepts 64 from this node.
+const TUNNELS_A_MEMBER_MAX: usize = 48;
 /// Argument for requests without a body.
 pub(super) const NO_BODY: Option<&()> = None;
 
@@ -40,9 +44,19 @@ async fn exchange(
     peer: EndpointId,
     request: Request<RawBody>,
 ) -> Result<Result<http::Response<Incoming>, Fault>, Fault> {
-    let unavailable = |error: anyhow::Error| Fault::new(FaultKind::Unavailable, format!("{error:#}"));
-    let connection = transport.connect(peer, Protocol::Peer).await.map_err(|e| unavailable(e.into()))?;
-    let answer = wire::send(&connection, request).await.map_err(unavailable)?;
+    exchange_on(&transport.connect(peer, Protocol::Peer).await.map_err(|error| unavailable(error.into()))?, request)
+        .await
+}
+
+fn unavailable(error: anyhow::Error) -> Fault {
+    Fault::new(FaultKind::Unavailable, format!("{error:#}"))
+}
+
+async fn exchange_on(
+    connection: &Connection,
+    request: Request<RawBody>,
+) -> Result<Result<http::Response<Incoming>, Fault>, Fault> {
+    let answer = wire::send(connection, request).await.map_err(unavailable)?;
     if answer.status().is_success() || answer.status() == http::StatusCode::SWITCHING_PROTOCOLS {
         return Ok(Ok(answer));
     }
@@ -160,13 +174,20 @@ pub(super) async fn forward(
     mut request: Request<RawBody>,
 ) -> Result<Response, Fault> {
     let client = hyper::upgrade::on(&mut request);
-    let mut answer = send(server, peer, request).await?;
+    let place = guests::is_tunnel(&request).then(|| place_for_tunnel(server, peer)).transpose()?;
+    let mut answer = if place.is_some() {
+        let connection = server.inner.transport.dial_known(peer, Protocol::Peer).await;
+        exchange_on(&connection.map_err(|error| unavailable(error.into()))?, request).await??
+    } else {
+        send(server, peer, request).await?
+    };
     if answer.status() == http::StatusCode::SWITCHING_PROTOCOLS {
         let node = hyper::upgrade::on(&mut answer);
         tokio::spawn(async move {
             let passed = async {
                 let (client, node) = tokio::try_join!(client, node)?;
-                anyhow::Ok(relay(TokioIo::new(client), TokioIo::new(node)).await?)
+                let (client, node) = (TokioIo::new(client), TokioIo::new(node));
+                anyhow::Ok(if place.is_some() { carry(client, node).await? } else { relay(client, node).await? })
             };
             if let Err(error) = passed.await {
                 tracing::debug!(%error, "forwarding a stream failed");
@@ -174,6 +195,17 @@ pub(super) async fn forward(
         });
     }
     Ok(answer.map(RawBody::new))
+}
+
+fn place_for_tunnel(server: &Server, peer: EndpointId) -> Result<OwnedSemaphorePermit, Fault> {
+    let mut tunnels = server.inner.tunnels.lock().expect("no holder of this lock panics");
+    tunnels.retain(|_, places| Arc::strong_count(places) > 1);
+    let places = tunnels.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(TUNNELS_A_MEMBER_MAX)));
+    places.clone().try_acquire_owned().map_err(|_| {
+        let text =
+            format!("{TUNNELS_A_MEMBER_MAX} tunnels to the vm's node are open: ask that node itself, with --addr");
+        Fault::new(FaultKind::Conflict, text)
+    })
 }
 
 /// Fetches a node's view of the Raft group.

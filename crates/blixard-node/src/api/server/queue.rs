@@ -9,8 +9,10 @@ use serde::Deserialize;
 
 use super::forward::ById;
 use super::{Freshness, Json, Query, RequestContext, Server, peer_client};
-use blixard_api::{Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder, TransferStatsView};
 use crate::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
+use blixard_api::{
+    Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder, TransferStatsView,
+};
 use blixard_blobs::Direction;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::{REUSED, outcome};

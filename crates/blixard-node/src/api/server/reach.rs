@@ -7,7 +7,7 @@ use blixard_core::{EndpointId, NodeId};
 
 use super::forward::endpoint_of;
 use super::{Json, Path, Server, clocks};
-use blixard_api::{Fault, FaultKind, CandidateView, HopView, PathsView, PingView};
+use blixard_api::{CandidateView, Fault, FaultKind, HopView, PathsView, PingView};
 use blixard_transport::{Candidate, Connection, PathKind, Protocol};
 
 /// Timeout of a ping, which may need a new connection.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_core::{EndpointId, LogStatus, NodeId, RecoveryPlan, RecoveryRefusal};
+use blixard_core::{EndpointId, LogStatus, NodeId, RecoveryPlan};
 use http::Method;
 
 use super::peer_client::{self, NO_BODY};
@@ -31,16 +31,6 @@ impl Lost {
         let numbers = text.split(',').filter(|number| !number.is_empty()).map(str::parse);
         let numbers: Result<BTreeSet<NodeId>, _> = numbers.collect();
         numbers.map(Some).map_err(|_| Fault::bad_request("`lost` must be numbers of nodes, such as 2,3"))
-    }
-}
-
-impl From<RecoveryRefusal> for Fault {
-    fn from(refusal: RecoveryRefusal) -> Self {
-        let kind = match refusal {
-            RecoveryRefusal::Unknown(_) => FaultKind::NotFound,
-            _ => FaultKind::Conflict,
-        };
-        Self::new(kind, refusal)
     }
 }
 

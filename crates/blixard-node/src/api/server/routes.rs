@@ -26,11 +26,16 @@ use super::forward::{self, Forwarding};
 use super::handler::BoxedHandler;
 use super::openapi::{Answer, Document, bytes, json, lines, stream};
 use super::{
-    Server, audit, cache, catalogs, clients, cluster, compare, console, doctor, documents, events, images, leadership,
-    logs, peer, peers, queue, rate_limits, reach, recovery, relays, shares, tokens, vms,
+    Server, audit, cache, catalogs, clients, cluster, compare, console, doctor, documents, events, guests, images,
+    leadership, logs, peer, peers, queue, rate_limits, reach, recovery, relays, shares, tokens, vms,
 };
-use blixard_api::{Fault, FaultKind, AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare, CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, ImageView, LevelView, LimitsView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView, RecoveryView, RelayedView, TokenView, VerificationView, VmView};
 use crate::doctor::Checkup;
+use blixard_api::{
+    AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare,
+    CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, Fault, FaultKind,
+    ImageView, LevelView, LimitsView, LoginView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView,
+    PingView, PullView, RecoveryView, RelayedView, TokenView, VerificationView, VmView,
+};
 use blixard_transport::http::Caller;
 
 /// Row of the table.
@@ -492,6 +497,21 @@ fn table() -> Vec<Route> {
         .about(Vm, "/vms/{id}/logs"),
         route(Operator, Method::GET, "/v1/vms/{name}/console", console::show, "Open the serial console.", stream)
             .about(Vm, "/vms/{id}/console"),
+        route(Operator, Method::POST, "/v1/vms/{name}/change", vms::alter, "Change a vm.", json::<VmView>),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/adjust",
+            guests::adjust,
+            "Apply changes to the guest.",
+            json::<()>,
+        )
+        .about(Vm, "/vms/{id}/adjust"),
+        route(Operator, Method::POST, "/v1/vms/{name}/login", guests::log_in, "Sign an ssh login.", json::<LoginView>),
+        route(Operator, Method::GET, "/v1/vms/{name}/tunnel", guests::port, "Connect to a port of the guest.", stream)
+            .about(Vm, "/vms/{id}/tunnel"),
+        route(Operator, Method::GET, "/v1/vms/{name}/screen", guests::screen, "Connect to the screen by VNC.", stream)
+            .about(Vm, "/vms/{id}/screen"),
     ]
 }
 

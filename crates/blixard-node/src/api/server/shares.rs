@@ -5,8 +5,8 @@ use blixard_core::{AuditOperation, NodeId, Part, SecretHash, ShareId};
 
 use super::images::mark_used;
 use super::{Body, Json, Path, RequestContext, Server, peer_client};
-use blixard_api::{Fault, FaultKind, CreateShare, CreatedShare, NodeSharesView, ShareState, ShareView};
 use crate::shares::{Share, ShareError, ShareTicket};
+use blixard_api::{CreateShare, CreatedShare, Fault, FaultKind, NodeSharesView, ShareState, ShareView};
 use blixard_runtime::clock;
 
 async fn view(server: &Server, id: ShareId, share: Share) -> ShareView {

@@ -4,7 +4,7 @@ use axum::extract::State;
 use blixard_core::{Change, Token, TokenId, UnixMs};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use blixard_api::{Fault, FaultKind, CreateToken, CreatedToken, TokenView};
+use blixard_api::{CreateToken, CreatedToken, Fault, FaultKind, TokenView};
 use blixard_runtime::clock;
 use blixard_transport::{Ticket, TicketSecret};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_core::{ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, Verdict, Vm, VmId, VmPhase};
 
 use super::{Server, peer_client};
-use blixard_api::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmView};
+use blixard_api::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmOptionsView, VmView};
 use blixard_consensus::GroupView;
 
 /// Longest time that a status request waits for another node. After that, it is answered without that node.
@@ -56,7 +56,7 @@ impl Server {
     /// Returns a vm from the replicated state alone, as the response to a change. Other nodes are not queried, because
     /// they may be unreachable.
     pub(super) fn written_vm(&self, id: VmId) -> Option<VmView> {
-        self.inner.raft.read(|state| state.vms.get(&id).map(|vm| vm_view(vm, None, None)))
+        self.inner.raft.read(|state| state.vms.get(&id).map(|vm| vm_view(state, vm, None, None)))
     }
 
     /// Returns a vm with the live state that its node reports.
@@ -65,7 +65,7 @@ impl Server {
         let (mut view, image, files) = self.inner.raft.read(|state| {
             let vm = state.vms.get(&id)?;
             let waits = vm.placement.is_none().then(|| why_unplaced(&state.explain(vm, &seen.reachable), &seen));
-            Some((vm_view(vm, Some(&seen), waits), vm.spec.image, vm.spec.config_files.clone()))
+            Some((vm_view(state, vm, Some(&seen), waits), vm.spec.image, vm.spec.config_files.clone()))
         })?;
         view.config_files = self.config_file_views(&files).await;
         let Some(node) = view.node else { return Some(view) };
@@ -143,12 +143,12 @@ pub(super) fn vm_views(state: &State, seen: &GroupStatus) -> Vec<VmView> {
     state.explain_waiting(&seen.reachable, |vm, verdicts| {
         reasons.insert(vm.id, why_unplaced(&verdicts, seen));
     });
-    state.vms.values().map(|vm| vm_view(vm, Some(seen), reasons.remove(&vm.id))).collect()
+    state.vms.values().map(|vm| vm_view(state, vm, Some(seen), reasons.remove(&vm.id))).collect()
 }
 
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
 /// result shows that the vm's node does not respond.
-fn vm_view(vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {
+fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {
     let observed = vm.observed.as_ref();
     let phase = vm.phase();
     let mut reason = match observed.map(|observed| &observed.phase) {
@@ -164,13 +164,14 @@ fn vm_view(vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView
         let silent = format!("node {} does not answer; this is its last report", placement.node);
         reason = Some(reason.map_or(silent.clone(), |reason| format!("{reason} ({silent})")));
     }
+    let size = state.wanted_size(vm);
     VmView {
         id: vm.id,
         name: vm.name.clone(),
         image: vm.spec.image_name.clone(),
         image_id: vm.spec.image,
-        vcpus: vm.spec.vcpus,
-        memory_mib: vm.spec.memory_mib,
+        vcpus: size.vcpus,
+        memory_mib: size.memory_mib,
         disk_mib: vm.spec.disk_mib,
         publish: vm.spec.publish.clone(),
         restart: vm.spec.restart,
@@ -186,7 +187,18 @@ fn vm_view(vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView
         created_at: vm.created_at,
         config_files: vm.spec.config_files.iter().map(|file| unchecked_file(&file.source)).collect(),
         live: None,
+        options: options_view(state, vm),
+        guest: state.guests.get(&vm.id).cloned(),
     }
+}
+
+fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
+    let (options, mut view) = (state.options_of(vm), VmOptionsView::default());
+    view.boot_mode = state.boot_mode(vm);
+    view.screen = options.screen || view.boot_mode.cdrom;
+    view.size_until_restart = options.resize.filter(|resize| resize.from != resize.to).map(|resize| resize.from);
+    (view.labels, view.description) = (options.labels, options.description);
+    view
 }
 
 /// File whose current value was not checked.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::body::Body as RawBody;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use blixard_core::{Answer, Change, Verdict, Vm, VmId, VmName, VmPhase, VmSpec, limits};
+use blixard_core::{Answer, Change, Verdict, Vm, VmChange, VmId, VmName, VmPhase, VmSpec, limits};
 use bytes::Bytes;
 use http::header;
 use tokio::sync::mpsc;
@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use super::view::vm_views;
 use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
 use crate::agent;
-use blixard_api::{Fault, FaultKind, CreateVm, ExplainView, StopVm, VerdictView, VmView};
+use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
 
 /// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
 /// progress.
@@ -75,6 +75,11 @@ pub(super) async fn create(
         let text = format!("a disk of {disk_mib} MiB is smaller than that of image {}, {base_mib} MiB", image.name);
         return Err(Fault::new(FaultKind::Conflict, text));
     }
+    let is_cd = server.inner.raft.read(|state| state.boot_mode_of_image(image.id).cdrom);
+    if is_cd && request.disk_mib.is_none() {
+        let text = format!("image {} is a CD: give the size of the disk to install on, as in --disk 20G", image.name);
+        return Err(Fault::new(FaultKind::Conflict, text));
+    }
     let config_files = server.config_files(request.config_files).await?;
     let mut id = VmId([0; 16]);
     getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
@@ -92,7 +97,7 @@ pub(super) async fn create(
         node: request.node,
         restart: request.restart,
         config_files,
-        lazy: request.lazy,
+        lazy: if is_cd { Some(false) } else { request.lazy },
     };
     agent::check_launch(id, &request.name, &spec, &image.manifest)
         .map_err(|refused| Fault::new(FaultKind::BadRequest, refused))?;
@@ -145,6 +150,28 @@ pub(super) async fn restart(
 ) -> Result<Json<VmView>, Fault> {
     let timeout_ms = request.timeout_ms.unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
     changed(&server, change(&server, context, &name, |id| Change::RestartVm { id, timeout_ms }).await?)
+}
+
+pub(super) async fn alter(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<VmChange>,
+) -> Result<Json<VmView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return changed(&server, answer?);
+    }
+    let id = server.inner.raft.read(|state| {
+        let id = state.vm_named(&name).ok_or_else(|| no_such(&name))?.id;
+        // Apply gives the other rejections, and records them in the audit trail.
+        if let Ok((vm, _)) = state.changed_vm(id, &request)
+            && let Some(image) = state.images.get(&vm.spec.image)
+        {
+            agent::check_launch(id, &vm.name, &vm.spec, &image.manifest).map_err(Fault::bad_request)?;
+        }
+        Ok::<_, Fault>(id)
+    })?;
+    changed(&server, server.change(context, Change::ChangeVm { id, change: request }).await?)
 }
 
 pub(super) async fn delete(

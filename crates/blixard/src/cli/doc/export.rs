@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use blixard_api::{Client, EntryView};
 use blixard_core::DocumentKey;
 use blixard_core::limits::DOCUMENT_VALUE_BYTES_MAX;
-use blixard_api::{Client, EntryView};
 use futures::{StreamExt, pin_mut};
 
 use super::replacement::{Replacement, commit};

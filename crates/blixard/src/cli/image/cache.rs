@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use blixard_core::{ImageName, NodeId};
 use blixard_api::{CachedView, Client, CollectedView, NodeCacheView, VerificationView, VerifiedState};
+use blixard_core::{ImageName, NodeId};
 
 use super::super::output::{self, Output, Table};
 use super::super::progress::StatusLine;

@@ -1,8 +1,8 @@
 //! Explains the copies of an image: where they are, where new ones go, and why. Combines the state of the cluster, its
 //! caches and its transfer queues.
 
-use blixard_core::{ImageName, NodeId};
 use blixard_api::{Client, ImageView, NodeCacheView, NodeTransfersView, QueuedState, QueuedView};
+use blixard_core::{ImageName, NodeId};
 use serde::Serialize;
 
 use super::super::output::{self, Output, Table};
@@ -105,8 +105,8 @@ fn text(copies: &[Copy]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::{BlobHash, DiskFormat, DiskPart, ImageKind, Manifest, Part, UnixMs};
     use blixard_api::{CachedView, PrefetchView, TransferStatsView};
+    use blixard_core::{BlobHash, DiskFormat, DiskPart, ImageKind, Manifest, Part, UnixMs};
 
     use super::*;
 
@@ -117,6 +117,7 @@ mod tests {
         let part = Part { hash: BlobHash([1; 32]), bytes: 4 << 20 };
         let manifest = Manifest::Disk(DiskPart { part, format: DiskFormat::Raw, virtual_bytes: 4 << 20, chunks: None });
         let image = ImageView {
+            boot_mode: Default::default(),
             id: manifest.id(),
             name: "big".parse().expect("a name"),
             kind: ImageKind::Disk,

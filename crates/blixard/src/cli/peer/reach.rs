@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use blixard_core::NodeId;
 use blixard_api::{CandidateView, Client, ClientError, FaultKind, PathsView, PingView};
+use blixard_core::NodeId;
 use clap::Args;
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Text output of `blixard transfer`.
 
-use blixard_core::ImageName;
 use blixard_api::{NodeTransfersView, QueuedState, QueuedView};
+use blixard_core::ImageName;
 
 use super::super::output::{self, Table};
 
@@ -109,8 +109,8 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use blixard_core::{ImageId, NodeId};
     use blixard_api::TransferStatsView;
+    use blixard_core::{ImageId, NodeId};
 
     use super::*;
 

@@ -11,8 +11,8 @@ use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use anyhow::Context;
-use blixard_core::{VmName, VmPhase};
 use blixard_api::{Client, ClientError, FaultKind};
+use blixard_core::{VmName, VmPhase};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};

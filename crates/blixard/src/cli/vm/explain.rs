@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::NodeId;
 use blixard_api::{ExplainView, VerdictView};
+use blixard_core::NodeId;
 
 use super::super::output::{self, Table};
 

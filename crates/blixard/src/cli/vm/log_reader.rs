@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use blixard_core::VmName;
 use blixard_api::{Client, ClientError, FaultKind, LogStart, VmLog};
+use blixard_core::VmName;
 use bytes::Bytes;
 use futures::StreamExt;
 

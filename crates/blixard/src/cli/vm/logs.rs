@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use blixard_core::VmName;
 use blixard_api::{Client, LogStart};
+use blixard_core::VmName;
 use clap::Args;
 
 use super::log_reader::LogReader;
@@ -29,18 +29,23 @@ pub(in crate::cli) struct Logs {
     /// Start with the last LINES lines. Default: the whole log.
     #[arg(long, value_name = "LINES")]
     tail: Option<usize>,
+    /// Print the bytes as the guest wrote them, with all control sequences.
+    #[arg(long)]
+    raw: bool,
 }
 
 /// Prints the log.
 pub(super) async fn run(client: &Client, logs: Logs) -> anyhow::Result<()> {
-    let Logs { name, follow, tail } = logs;
+    let Logs { name, follow, tail, raw } = logs;
     // With `--follow`, the command waits for the vm's node, and can continue at any member of the cluster.
     let (client, timeout) = match follow {
         true => (client.with_members().await?, RETRY_TIMEOUT),
         false => (client.clone(), Duration::ZERO),
     };
     let all = LogStart::Last(LOG_BYTES_MAX as u64);
-    let Some(lines) = tail else { return show(LogReader::open(&client, &name, follow, all, timeout).await?).await };
+    let Some(lines) = tail else {
+        return show(LogReader::open(&client, &name, follow, all, timeout).await?, raw).await;
+    };
     // Nodes address the log by bytes. To count lines, the command reads the whole log first.
     let mut whole = LogReader::open(&client, &name, false, all, timeout).await?;
     let mut content = Vec::new();
@@ -50,7 +55,7 @@ pub(super) async fn run(client: &Client, logs: Logs) -> anyhow::Result<()> {
     }
     let last = &content[start_of_last(&content, lines)..];
     let start = LogStart::At(whole.at().saturating_sub(last.len() as u64));
-    show(LogReader::open(&client, &name, follow, start, timeout).await?).await
+    show(LogReader::open(&client, &name, follow, start, timeout).await?, raw).await
 }
 
 /// Returns the offset at which the last `lines` lines begin. The last line may be incomplete.
@@ -63,9 +68,9 @@ fn start_of_last(content: &[u8], lines: usize) -> usize {
     line_ends.nth(lines - 1).unwrap_or(0)
 }
 
-async fn show(mut log: LogReader<'_>) -> anyhow::Result<()> {
-    // Files and programs get the original bytes. A terminal gets only text and colours.
-    let mut filter = io::stdout().is_terminal().then(LogFilter::default);
+async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
+    let mut filter =
+        (!raw).then(|| if io::stdout().is_terminal() { LogFilter::default() } else { LogFilter::without_colours() });
     let mut screen = Screen::start(io::stdout(), LOG_BYTES_MAX)?;
     loop {
         let piece = tokio::select! {

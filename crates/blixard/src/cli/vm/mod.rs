@@ -1,229 +1,64 @@
 //! `blixard vm`: create, run and watch virtual machines.
 
+mod arguments;
 mod console;
 mod create;
 mod explain;
 mod log_reader;
 mod logs;
 mod retry;
+pub(super) mod run;
 mod screen;
 mod seed_file;
+mod set;
+pub(super) mod ssh;
 mod ssh_keys;
 mod terminal;
 mod text;
+mod tunnel;
 mod user_data;
 mod wait;
 
-use std::time::Duration;
-
-use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
+use blixard_api::{Client, ExplainView, VmView};
 use blixard_core::{NodeId, VmId, VmName};
-use blixard_api::{Client, ExplainView, StopVm, VmView};
-use clap::{Args, Subcommand};
 
 use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
 use super::output::{self, Output};
-use super::values;
 use crate::failure::{Exit, exit_of};
+pub(super) use arguments::Verb;
+use arguments::Waiting;
 use wait::{Goal, Limit, Wait};
-
-/// Time to wait for a stopped vm in addition to the guest's own time limit. Killing a guest takes milliseconds; the
-/// rest is for the report to arrive.
-const STOP_MARGIN: Duration = Duration::from_secs(60);
-
-/// Commands of `blixard vm`.
-#[derive(Debug, Subcommand)]
-pub(super) enum Verb {
-    /// Create a vm and start it. The scheduler chooses its node.
-    #[command(after_help = "Examples:
-  blixard vm create web --image debian --vcpus 2 --memory 1G --publish 8080:80/tcp
-  blixard vm create db --image debian --disk 50G --require disk=ssd --anti-affinity db
-  blixard vm create probe --image tiny --node 3 --restart never
-  blixard vm create web --image debian --ssh-key ~/.ssh/id_ed25519.pub --user-data cloud.yaml
-  blixard vm create web --image debian --config-file /etc/app.conf=doc:config/app.conf")]
-    Create(Box<create::Create>),
-    /// Start a vm that is stopped or has failed.
-    #[command(after_help = "Examples:
-  blixard vm start web
-  blixard vm start web --no-wait")]
-    Start {
-        #[command(flatten)]
-        vms: Names,
-        #[command(flatten)]
-        waiting: Waiting,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Stop a vm: ask the guest to shut down, and kill it after a time limit.
-    #[command(after_help = "Examples:
-  blixard vm stop web
-  blixard vm stop web --timeout 2m
-  blixard vm stop web --wait 10s || echo 'not stopped yet, or its node is unreachable'
-  blixard vm stop web --force")]
-    Stop {
-        #[command(flatten)]
-        vms: Names,
-        #[command(flatten)]
-        stopping: Stopping,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Restart a vm: stop it, and start it again on its node.
-    #[command(after_help = "Examples:
-  blixard vm restart web
-  blixard vm restart web --force")]
-    Restart {
-        #[command(flatten)]
-        vm: Named,
-        #[command(flatten)]
-        stopping: Stopping,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Delete a vm with its disk and all its files, whether it runs or not.
-    #[command(after_help = "Examples:
-  blixard vm delete web
-  blixard vm delete web db --yes")]
-    Delete {
-        #[command(flatten)]
-        vms: Names,
-        #[command(flatten)]
-        confirmation: Confirmation,
-        #[command(flatten)]
-        waiting: Waiting,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Show a vm: its settings, its node and its state.
-    #[command(after_help = "Examples:
-  blixard vm status web
-  blixard vm status web -o json")]
-    #[command(visible_alias = "show")]
-    Status {
-        #[command(flatten)]
-        vm: Named,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Explain the placement of a vm: which nodes fit, and why the others do not.
-    #[command(after_help = "Examples:
-  blixard vm explain web
-  blixard vm explain web -o name      only the nodes that fit")]
-    Explain {
-        #[command(flatten)]
-        vm: Named,
-        /// Show a line for every node. Default: many nodes are grouped by the reason that excludes them.
-        #[arg(long)]
-        all: bool,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// List the vms.
-    #[command(after_help = "Examples:
-  blixard vm list
-  blixard vm list --stale -o json
-  blixard vm list -o name | xargs -n 1 blixard vm stop")]
-    #[command(visible_alias = "ps")]
-    List {
-        /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
-        #[arg(long)]
-        stale: bool,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Print the output of the guest's serial console.
-    #[command(after_help = "Examples:
-  blixard vm logs web
-  blixard vm logs -f --tail 20 web")]
-    Logs(logs::Logs),
-    /// Connect to the guest's serial console. Ctrl-] leaves it; the guest continues to run.
-    #[command(after_help = "Examples:
-  blixard vm console web
-  echo 'uname -a' | blixard vm console web      type this, print the answer, and exit")]
-    Console {
-        #[command(flatten)]
-        vm: Named,
-    },
-}
-
-/// Argument that names a vm.
-#[derive(Debug, Args)]
-pub(super) struct Named {
-    /// The name of the vm.
-    #[arg(value_name = "NAME")]
-    name: VmName,
-}
-
-/// Arguments that name vms.
-#[derive(Debug, Args)]
-pub(super) struct Names {
-    /// The names of one or more vms.
-    #[arg(value_name = "NAME", required = true)]
-    names: Vec<VmName>,
-}
-
-/// Arguments for waiting.
-#[derive(Debug, Clone, Copy, Args)]
-pub(super) struct Waiting {
-    /// Return as soon as the request is accepted.
-    #[arg(long)]
-    no_wait: bool,
-    /// Wait at most this long for the result. The request itself continues after that.
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = values::duration, conflicts_with = "no_wait")]
-    timeout: Duration,
-}
-
-impl Waiting {
-    fn limit(self) -> Option<Limit> {
-        (!self.no_wait).then_some(Limit { time: self.timeout, exit: Exit::WaitFailed })
-    }
-}
-
-/// Arguments for stopping a vm.
-#[derive(Debug, Clone, Copy, Args)]
-pub(super) struct Stopping {
-    /// Give the guest this time to shut down before it is killed. [default: 30s]
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    timeout: Option<Duration>,
-    /// Kill the guest at once, as a power cut would. Data that it has not written is lost.
-    #[arg(long, conflicts_with = "timeout")]
-    force: bool,
-    /// Return as soon as the request is accepted.
-    #[arg(long)]
-    no_wait: bool,
-    /// Wait at most this long for the result, then end with exit code 9. The request itself continues after that.
-    /// [default: 1m longer than the guest may take]
-    #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "no_wait")]
-    wait: Option<Duration>,
-}
-
-impl Stopping {
-    fn request(self) -> StopVm {
-        let ms = |timeout: Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        StopVm { timeout_ms: if self.force { Some(0) } else { self.timeout.map(ms) } }
-    }
-
-    fn limit(self) -> Option<Limit> {
-        if let Some(time) = self.wait {
-            return Some(Limit { time, exit: Exit::WaitEnded });
-        }
-        let grace = if self.force { Duration::ZERO } else { Duration::from_millis(STOP_TIMEOUT_MS_DEFAULT) };
-        let time = self.timeout.unwrap_or(grace).saturating_add(STOP_MARGIN);
-        (!self.no_wait).then_some(Limit { time, exit: Exit::WaitFailed })
-    }
-}
 
 /// Runs `blixard vm`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Create(create) => {
-            let request = create.request()?;
+            let vms = create.vms()?;
             node.ask(async |client| {
-                let view = client.create_vm(&request).await?;
-                outcome(client, view, create.waiting.limit(), create.output).await
+                if let Some(file) = create.cd_file() {
+                    super::image::import_file(client, &vms[0].request.image, file).await?;
+                }
+                let wait = async |view| outcome(client, view, create.waiting.limit(), create.output).await;
+                change_all(&vms, async |vm| vm.create(client).await, wait).await
             })
             .await
+        }
+        Verb::Ssh { to, command, patience } => ssh::shell(&node, &to, &command, false, patience).await,
+        Verb::Exec { to, command, tty, patience } => ssh::shell(&node, &to, &command, tty, patience).await,
+        Verb::Cp { paths, patience } => ssh::copy(&node, &paths, patience).await,
+        Verb::SshProxy { to, patience } => {
+            node.ask(async |client| tunnel::pipe_to_ssh(client, &to.vm, patience.time).await).await
+        }
+        Verb::SshLogin { to } => ssh::log_in_for_ssh(&node, &to).await,
+        Verb::Forward { vm, ports } => node.ask(async |client| tunnel::forward(client, &vm.name, &ports).await).await,
+        Verb::Screen { vm, port } => node.ask(async |client| tunnel::screen(client, &vm.name, port).await).await,
+        Verb::Set(set) => {
+            let change = set.change()?;
+            node.ask(async |client| set.run(client, &change).await).await
+        }
+        Verb::Rename { vm, new, output } => {
+            node.ask(async |client| set::rename(client, &vm.name, new, output).await).await
         }
         Verb::Start { vms, waiting, output } => {
             node.ask(async |client| {
@@ -344,25 +179,4 @@ async fn deleted(client: &Client, name: &VmName, id: VmId, waiting: Waiting, out
     Wait { name: name.clone(), id, goal: Goal::Gone, limit }.run(client).await?;
     let answer = serde_json::json!({ "deleted": name });
     output.show(&answer, |_| format!("vm {name} is deleted\n"), |_| vec![name])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stop_flags_set_the_time_of_the_guest_and_the_time_limit() {
-        let stopping = |timeout, force| Stopping { timeout, force, no_wait: false, wait: None };
-        let failed_after = |time| Some(Limit { time, exit: Exit::WaitFailed });
-        assert_eq!(stopping(None, true).request().timeout_ms, Some(0));
-        assert_eq!(stopping(None, true).limit(), failed_after(STOP_MARGIN));
-        assert_eq!(stopping(None, false).request().timeout_ms, None);
-        assert_eq!(stopping(None, false).limit(), failed_after(STOP_MARGIN + Duration::from_secs(30)));
-        let minutes = Some(Duration::from_secs(120));
-        assert_eq!(stopping(minutes, false).request().timeout_ms, Some(120_000));
-        assert_eq!(Stopping { no_wait: true, ..stopping(minutes, false) }.limit(), None);
-        let short = Duration::from_secs(5);
-        let limit = Stopping { wait: Some(short), ..stopping(minutes, false) }.limit();
-        assert_eq!(limit, Some(Limit { time: short, exit: Exit::WaitEnded }));
-    }
 }

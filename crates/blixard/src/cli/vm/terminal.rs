@@ -43,6 +43,7 @@ const BELL: u8 = 0x07;
 #[derive(Debug, Default)]
 pub(super) struct LogFilter {
     state: State,
+    drops_colours: bool,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +63,11 @@ enum State {
 }
 
 impl LogFilter {
+    /// Creates a filter for files and programs, which get plain text.
+    pub(super) fn without_colours() -> Self {
+        Self { drops_colours: true, ..Self::default() }
+    }
+
     /// Returns the part of the next `bytes` that is safe to show.
     pub(super) fn pass(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut shown = Vec::with_capacity(bytes.len());
@@ -86,7 +92,7 @@ impl LogFilter {
                 parameters.push(byte);
                 if parameters.len() > SEQUENCE_BYTES_MAX { State::Text } else { State::Sequence(parameters) }
             }
-            (State::Sequence(parameters), b'm') => {
+            (State::Sequence(parameters), b'm') if !self.drops_colours => {
                 shown.extend([ESCAPE, b'[']);
                 shown.extend(parameters);
                 shown.push(b'm');

@@ -1,7 +1,7 @@
 //! Text output for vms: lines and tables.
 
-use blixard_core::{Power, RestartPolicy};
 use blixard_api::{ConfinementView, TransferView, VmView};
+use blixard_core::{Firmware, Power, RestartPolicy};
 
 use super::super::output::{self, Table};
 
@@ -69,6 +69,9 @@ pub(super) fn status(view: &VmView) -> String {
     table.row([&"image", &format!("{} ({})", view.image, view.image_id.short())]);
     table.row([&"vcpus", &view.vcpus]);
     table.row([&"memory", &output::mebibytes(view.memory_mib)]);
+    if let Some(size) = view.options.size_until_restart {
+        table.row([&"until restart", &format!("{} vcpus, {}", size.vcpus, output::mebibytes(size.memory_mib))]);
+    }
     table.row([&"disk", &disk_text(view)]);
     table.row([&"published", &output::list(&view.publish)]);
     let policy = match view.restart {
@@ -77,6 +80,7 @@ pub(super) fn status(view: &VmView) -> String {
         RestartPolicy::OnFailure { limit } => format!("on-failure:{limit}"),
     };
     table.row([&"restart", &format!("{policy}, {} in this run", view.restarts)]);
+    optional_rows(&mut table, view);
     for file in &view.config_files {
         let state = match file.changed {
             Some(true) => " (its value has changed since)",
@@ -101,6 +105,29 @@ pub(super) fn status(view: &VmView) -> String {
     }
     table.row([&"created", &format!("{} ago", output::age(view.created_at))]);
     table.render()
+}
+
+fn optional_rows(table: &mut Table, view: &VmView) {
+    let (options, mode) = (&view.options, view.options.boot_mode);
+    let labels: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let devices = [(mode.firmware == Firmware::Uefi, "UEFI"), (mode.cdrom, "CD"), (options.screen, "screen")];
+    let devices: Vec<&str> = devices.into_iter().filter_map(|(has, device)| has.then_some(device)).collect();
+    let cloud_init = view.guest.as_ref().and_then(|guest| guest.cloud_init.as_ref()).map(|progress| {
+        let stage = if progress.is_finished { "finished" } else { "running" };
+        progress.error.as_ref().map_or(stage.to_owned(), |error| format!("{stage}, first error: {error}"))
+    });
+    let addresses = view.guest.as_ref().map(|guest| output::list(&guest.addresses));
+    for (name, value) in [
+        ("description", options.description.clone()),
+        ("labels", labels.join(", ")),
+        ("devices", devices.join(", ")),
+        ("addresses", addresses.unwrap_or_default()),
+        ("cloud-init", cloud_init.unwrap_or_default()),
+    ] {
+        if !value.is_empty() {
+            table.row([&name, &value]);
+        }
+    }
 }
 
 fn confinement_text(confinement: &ConfinementView) -> String {
@@ -143,7 +170,8 @@ fn disk_text(view: &VmView) -> String {
 /// Formats the vms as a table.
 pub(super) fn list(vms: &[VmView]) -> String {
     let mut table =
-        Table::new(&["NAME", "STATE", "NODE", "IMAGE", "VCPUS", "MEMORY", "DISK", "PORTS", "AGE", "REASON"]);
+        Table::new(&["NAME", "STATE", "NODE", "IMAGE", "VCPUS", "MEMORY", "DISK", "PORTS", "AGE", "ADDRESS", "REASON"]);
+    table.may_drop(&["DISK", "VCPUS", "AGE", "IMAGE", "MEMORY", "PORTS"]);
     for vm in vms {
         table.row([
             &vm.name,
@@ -155,6 +183,7 @@ pub(super) fn list(vms: &[VmView]) -> String {
             &disk_text(vm),
             &output::list(&vm.publish),
             &output::age(vm.created_at),
+            &vm.guest.as_ref().and_then(|guest| guest.addresses.first()).map_or_else(String::new, ToString::to_string),
             &vm.reason.as_deref().unwrap_or_default(),
         ]);
     }
@@ -163,8 +192,8 @@ pub(super) fn list(vms: &[VmView]) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use blixard_core::{Desired, ImageId, NodeId, UnixMs, VmId};
     use blixard_api::{LiveView, PrivilegesView};
+    use blixard_core::{Desired, ImageId, NodeId, UnixMs, VmId};
 
     use super::*;
 
@@ -192,6 +221,8 @@ pub(super) mod tests {
             created_at: UnixMs(0),
             config_files: vec![],
             live: None,
+            options: Default::default(),
+            guest: None,
         }
     }
 

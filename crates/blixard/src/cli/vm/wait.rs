@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::{Desired, Power, VmId, VmName};
 use blixard_api::{Client, ClientError, FaultKind, VmView};
+use blixard_core::{Desired, Power, VmId, VmName, VmPhase};
 use futures::{StreamExt, pin_mut};
 
 use super::super::progress::{Rate, StatusLine};
@@ -70,6 +70,8 @@ fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
 enum End {
     Reached(Box<VmView>),
     Failed(String),
+    /// The request continues, but cannot succeed before a user changes something.
+    Blocked(String),
     Gone,
     TimedOut,
     Interrupted,
@@ -132,6 +134,13 @@ impl Wait {
                     format!("`blixard vm logs {name}` shows the guest's output, `blixard vm status {name}` its state");
                 Err(failure.next_step(next_step).into())
             }
+            End::Blocked(reason) => {
+                let failure = Failure::new(Exit::WaitFailed, format!("vm {name} does not run: {reason}"));
+                let next_step = format!(
+                    "the vm waits: see `blixard vm explain {name}`, and change it with `blixard vm set`, or delete it"
+                );
+                Err(failure.next_step(next_step).into())
+            }
             End::TimedOut => {
                 let state = last
                     .map_or_else(|| "no node has reported its state".to_owned(), |view| text::progress(&view, None));
@@ -153,6 +162,24 @@ impl Wait {
         }
     }
 
+    /// Returns the reason why a vm cannot start, if time alone does not end it.
+    async fn lasting_obstacle(&self, client: &Client, view: &VmView) -> Option<String> {
+        let Goal::Settled(Desired { power: Power::On, run, .. }) = self.goal else { return None };
+        let reason = view.reason.clone()?;
+        let is_lasting = match VmPhase::from_word(&view.phase)? {
+            VmPhase::Failed => view.observed_run >= run && reason.contains("cannot be published"),
+            VmPhase::Pending if reason.contains("can run it") => {
+                // Nodes of all releases use these words for the kinds of refusals.
+                let lasts =
+                    |kind: &str| ["offers less", "is taken", "pinned to"].iter().any(|words| kind.contains(words));
+                let verdicts = client.explain_vm(&self.name).await.ok()?.verdicts;
+                verdicts.iter().all(|verdict| verdict.sort.as_deref().is_some_and(lasts))
+            }
+            _ => false,
+        };
+        is_lasting.then_some(reason)
+    }
+
     /// Follows the vm. Opens a new stream when one breaks off.
     async fn follow(&self, client: &Client, line: &StatusLine, last: &mut Option<VmView>) -> anyhow::Result<End> {
         let begun = Instant::now();
@@ -170,7 +197,12 @@ impl Wait {
                         match evaluate(self.goal, &view) {
                             WaitOutcome::Done => return Ok(End::Reached(Box::new(view))),
                             WaitOutcome::Failed(reason) => return Ok(End::Failed(reason)),
-                            WaitOutcome::Wait => *last = Some(view),
+                            WaitOutcome::Wait => {
+                                if let Some(reason) = self.lasting_obstacle(client, &view).await {
+                                    return Ok(End::Blocked(reason));
+                                }
+                                *last = Some(view);
+                            }
                         }
                     }
                 }

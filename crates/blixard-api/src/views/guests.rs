@@ -1,0 +1,38 @@
+//! Options of vms, and access to their guests.
+
+use std::collections::BTreeMap;
+
+use blixard_core::{BootMode, EndpointId, GuestSize};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Properties of a vm that release 0.1.0 does not have.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VmOptionsView {
+    /// Labels, for users and their tools.
+    pub labels: BTreeMap<String, String>,
+    /// Description; empty if there is none.
+    pub description: String,
+    /// Way in which the vm boots, unless its image is a kernel.
+    pub boot_mode: BootMode,
+    /// True if the vm has a screen.
+    pub screen: bool,
+    /// Size of the guest until its next start; `null` unless that differs from the size of the vm.
+    pub size_until_restart: Option<GuestSize>,
+}
+
+/// Request for a certificate that logs in to a guest.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LogIn {
+    /// Public Ed25519 key with which ssh logs in.
+    pub key: EndpointId,
+}
+
+/// Certificate that logs in to a guest as root.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+pub struct LoginView {
+    /// The certificate, in the format of OpenSSH. It is valid for a day, through tunnels only.
+    pub certificate: String,
+}

@@ -1,0 +1,174 @@
+//! Finds out from its boot records how a disk image boots.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::time::Duration;
+
+use super::inspect::InspectError;
+use super::qcow2::Flaw;
+use super::search_path;
+use crate::process;
+use crate::spec::DiskFormat;
+
+/// Size of a sector of a CD, and the unit in which images are read.
+const BLOCK_BYTES: usize = 2048;
+/// Blocks that hold the partition table of a disk and the first volume descriptors of a CD.
+const HEAD_BLOCKS: u64 = 18;
+/// Length of the boot code in the first sector.
+const CODE_BYTES: usize = 440;
+/// Partition types of a GPT, as they are stored: the EFI system partition, and GRUB's partition for a BIOS.
+const EFI_PARTITION: &[u8; 16] = b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
+const BIOS_PARTITION: &[u8; 16] = b"Hah!IdontNeedEFI";
+/// Type of the EFI system partition in an MBR, and the platform of a CD for UEFI.
+const EFI: u8 = 0xef;
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Needs of a disk image. The default is a hard disk that a BIOS boots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct BootNeeds {
+    /// True when only UEFI firmware boots it.
+    pub uefi: bool,
+    /// True when it boots only as a CD.
+    pub cdrom: bool,
+}
+
+/// Returns the needs of an image that [`inspect_disk`](crate::inspect_disk) has accepted, and refuses one that cannot
+/// boot. Reading a qcow2 image takes `qemu_img`; without that tool the result is the default.
+pub fn inspect_boot(path: &Path, format: DiskFormat, qemu_img: &Path) -> Result<BootNeeds, InspectError> {
+    let found = match (format, search_path(qemu_img)) {
+        (DiskFormat::Raw, _) => needs(&|first, count| read_raw(path, first, count)),
+        (DiskFormat::Qcow2, Some(tool)) => needs(&|first, count| read_qcow2(&tool, path, first, count)),
+        (DiskFormat::Qcow2, None) => Ok(BootNeeds::default()),
+    };
+    found.map_err(|flaw| InspectError::new(path, flaw))
+}
+
+/// Decides with a function that reads a number of blocks from a first one on, and fills up with zeros.
+fn needs(read: &dyn Fn(u64, u64) -> io::Result<Vec<u8>>) -> Result<BootNeeds, Flaw> {
+    let head = read(0, HEAD_BLOCKS)?;
+    let has = |at: usize, mark: &[u8]| head[at..].starts_with(mark);
+    let has_table = has(510, &[0x55, 0xaa]);
+    let has_code = has_table && head[..CODE_BYTES].iter().any(|&byte| byte != 0);
+    let refused = |what: &str, advice: &str| Err(Flaw::Refused(format!("it cannot boot: {what}; {advice}")));
+    let with_kernel = "a root disk needs `blixard image import --kernel FILE --root DISK`";
+    if has(16 * BLOCK_BYTES + 1, b"CD001") {
+        if has_code {
+            return Ok(BootNeeds::default());
+        }
+        if !has(17 * BLOCK_BYTES, b"\0CD001\x01EL TORITO") {
+            return refused("it is a CD without a boot record", "`blixard share` distributes other files");
+        }
+        let catalog = std::array::from_fn(|at| head[17 * BLOCK_BYTES + 71 + at]);
+        return Ok(BootNeeds { uefi: read(u32::from_le_bytes(catalog).into(), 1)?[1] == EFI, cdrom: true });
+    }
+    if has(512, b"EFI PART") {
+        let partitions = || head[1024..1024 + 128 * 128].chunks(128);
+        // Partitioning tools write boot code whether or not it has anything to start.
+        let is_for_bios = |entry: &[u8]| entry.starts_with(BIOS_PARTITION) || entry[48] & 0b100 != 0;
+        return match partitions().any(|entry| entry.starts_with(EFI_PARTITION)) {
+            true => Ok(BootNeeds { uefi: !(has_code && partitions().any(is_for_bios)), cdrom: false }),
+            false if has_code => Ok(BootNeeds::default()),
+            false => refused("it has neither boot code nor an EFI system partition", with_kernel),
+        };
+    }
+    // An empty disk is accepted: a BIOS shows that it cannot boot, and users create such images to try Blixard.
+    if !has_table && head.iter().any(|&byte| byte != 0) {
+        return refused("it has no boot sector", with_kernel);
+    }
+    Ok(BootNeeds { uefi: !has_code && (0..4).any(|entry| head[450 + 16 * entry] == EFI), cdrom: false })
+}
+
+/// Reads the boot records of a raw disk in memory.
+pub(crate) fn decode(disk: &[u8]) {
+    let _ = needs(&|first, count| read_blocks(io::Cursor::new(disk), first, count));
+}
+
+fn read_raw(path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {
+    read_blocks(File::open(path)?, first, count)
+}
+
+fn read_blocks(mut file: impl Read + Seek, first: u64, count: u64) -> io::Result<Vec<u8>> {
+    file.seek(SeekFrom::Start(first * BLOCK_BYTES as u64))?;
+    let mut bytes = vec![];
+    file.chain(io::repeat(0)).take(count * BLOCK_BYTES as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn read_qcow2(tool: &Path, path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {
+    let part = tempfile::NamedTempFile::new()?;
+    let operand = |name: &str, path: &Path| [name.as_ref(), path.as_os_str()].into_iter().collect::<OsString>();
+    let mut command: Vec<OsString> = vec![tool.into()];
+    command.extend(["dd", "-U", "-f", "qcow2", "-O", "raw"].map(OsString::from));
+    // The count includes the skipped blocks.
+    command.extend(
+        [format!("bs={BLOCK_BYTES}"), format!("skip={first}"), format!("count={}", first + count)].map(Into::into),
+    );
+    command.extend([operand("if=", &path.canonicalize()?), operand("of=", part.path())]);
+    let ran = process::run_tool(&command, &[], READ_TIMEOUT)?;
+    if ran.status.success() { read_raw(part.path(), 0, count) } else { Err(io::Error::other(ran.stderr)) }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Inspects a disk with these bytes at these offsets, as a raw and as a compressed qcow2 image.
+    fn inspect(parts: &[&[(usize, &[u8])]]) -> Result<(bool, bool), String> {
+        let dir = tempfile::tempdir().unwrap();
+        let (raw, qcow2) = (dir.path().join("raw"), dir.path().join("qcow2"));
+        let mut disk = vec![0; 1 << 20];
+        for (at, bytes) in parts.concat() {
+            disk[at..at + bytes.len()].copy_from_slice(bytes);
+        }
+        std::fs::write(&raw, disk).unwrap();
+        let mut convert = std::process::Command::new("qemu-img");
+        assert!(
+            convert
+                .args(["convert", "-c", "-f", "raw", "-O", "qcow2"])
+                .args([&raw, &qcow2])
+                .status()
+                .unwrap()
+                .success()
+        );
+        let [raw, qcow2] =
+            [(raw, DiskFormat::Raw), (qcow2, DiskFormat::Qcow2)].map(|(path, format)| {
+                match inspect_boot(&path, format, Path::new("qemu-img")) {
+                    Ok(needs) => Ok((needs.uefi, needs.cdrom)),
+                    Err(InspectError::Refused { reason, .. }) => Err(reason),
+                    Err(error) => panic!("{error:?}"),
+                }
+            });
+        assert_eq!(raw, qcow2);
+        raw
+    }
+
+    const TABLE: &[(usize, &[u8])] = &[(510, &[0x55, 0xaa])];
+    const CODE: &[(usize, &[u8])] = &[(0, &[0xeb, 0x63]), (510, &[0x55, 0xaa])];
+
+    #[test]
+    fn only_disks_that_no_bios_boots_get_uefi() {
+        let gpt: &[(usize, &[u8])] = &[(512, b"EFI PART")];
+        let efi: &[(usize, &[u8])] = &[(1024, EFI_PARTITION)];
+        assert_eq!(inspect(&[CODE]), Ok((false, false)));
+        assert_eq!(inspect(&[TABLE, &[(450, &[EFI])]]), Ok((true, false)));
+        assert_eq!(inspect(&[TABLE, gpt, efi]), Ok((true, false)));
+        assert_eq!(inspect(&[CODE, gpt, efi]), Ok((true, false)));
+        assert_eq!(inspect(&[CODE, gpt, efi, &[(1024 + 13 * 128, BIOS_PARTITION)]]), Ok((false, false)));
+        assert!(inspect(&[TABLE, gpt]).unwrap_err().contains("--kernel"));
+        assert!(inspect(&[&[(1080, &[0x53, 0xef])]]).unwrap_err().contains("no boot sector"));
+    }
+
+    #[test]
+    fn a_cd_boots_as_its_catalog_says() {
+        let cd: &[(usize, &[u8])] = &[(32_769, b"CD001")];
+        let record: &[(usize, &[u8])] = &[(34_816, b"\0CD001\x01EL TORITO"), (34_887, &[200])];
+        assert_eq!(inspect(&[cd, record]), Ok((false, true)));
+        assert_eq!(inspect(&[cd, record, &[(200 * BLOCK_BYTES, &[1, EFI])]]), Ok((true, true)));
+        assert_eq!(inspect(&[CODE, cd, record]), Ok((false, false)), "a hybrid image also boots as a disk");
+        assert!(inspect(&[cd]).unwrap_err().contains("without a boot record"));
+    }
+}

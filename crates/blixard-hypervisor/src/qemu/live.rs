@@ -1,0 +1,157 @@
+//! Acts on a running vm through QEMU's second monitor: tunnels, published ports, the size of the disk.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::argv::{AGENT_CHARDEV, DISK_NODE, forward_rule};
+use super::launch::cannot_publish;
+use super::{QemuDriver, guest_agent};
+use crate::driver::GuestError;
+use crate::equipment::{GuestFacts, TunnelEnd};
+use crate::folder::{AGENT_SOCKET, Folder, MONITOR_SOCKET};
+use crate::observed::VmState;
+use crate::qmp::Session;
+use crate::spec::{PortForward, Protocol};
+
+/// Time limit of a session with the monitor. It takes milliseconds, but other sessions may be ahead of it.
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time limit of a session with the guest agent, which is slow in an emulated guest that boots.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Attempts to find a free address for a tunnel. A port is taken only if a program listens on it at all addresses.
+const TUNNEL_TRIES: usize = 8;
+
+impl QemuDriver {
+    fn running(&self, vm: &str) -> Result<Folder, GuestError> {
+        let is_running = self.observe(vm).is_some_and(|seen| matches!(seen.vm.state, VmState::Running(_)));
+        self.folder(vm).filter(|_| is_running).ok_or(GuestError::NotRunning)
+    }
+
+    pub(super) fn open_tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+        let mut monitor = monitor(&self.running(vm)?)?;
+        match end {
+            TunnelEnd::Port(port) => Ok(connect_to_port(&mut monitor, port)?.into()),
+            TunnelEnd::Screen => {
+                let (ours, theirs) = UnixStream::pair()?;
+                if !monitor.execute("query-vnc-servers", json!({})).is_ok_and(|servers| servers[0].is_object()) {
+                    return Err(GuestError::NeedsRestart("the vm was started without a screen"));
+                }
+                monitor.pass("viewer", theirs.as_fd())?;
+                monitor.execute("add_client", json!({ "protocol": "vnc", "fdname": "viewer" }))?;
+                Ok(ours.into())
+            }
+        }
+    }
+
+    pub(super) fn ask_guest(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
+        let folder = self.running(vm)?;
+        // QEMU does not read from the channel before the guest has opened it, so connections would pile up.
+        let channels = monitor(&folder)?.execute("query-chardev", json!({}))?;
+        let mut channels = channels.as_array().into_iter().flatten();
+        if !channels.any(|channel| channel["label"] == AGENT_CHARDEV && channel["frontend-open"] == true) {
+            return Ok(None);
+        }
+        let mut agent = Session::agent(folder.connect(AGENT_SOCKET)?, AGENT_TIMEOUT, random() as u32)?;
+        Ok(Some(guest_agent::facts(&mut agent)?))
+    }
+
+    /// Changes a running vm step by step. The recorded spec follows each step, so that a repeated call skips it.
+    pub(super) fn adjust_running(
+        &self,
+        vm: &str,
+        publish: &[PortForward],
+        disk_bytes: Option<u64>,
+    ) -> Result<(), GuestError> {
+        let vm_lock = self.root.vm_lock(vm);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let folder = self.running(vm)?;
+        let mut spec = folder.spec().map_err(io::Error::other)?.ok_or(GuestError::NotRunning)?;
+        let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {
+            of.iter().filter(|port| !from.contains(port)).copied().collect()
+        };
+        let (removed, added) = (missing(&spec.publish, publish), missing(publish, &spec.publish));
+        let larger = disk_bytes.filter(|_| disk_bytes > spec.disk_bytes);
+        if removed.is_empty() && added.is_empty() && larger.is_none() {
+            return Ok(());
+        }
+        let mut monitor = monitor(&folder)?;
+        for port in removed {
+            unpublish(&mut monitor, &port)?;
+            spec.publish.retain(|known| *known != port);
+            folder.write_spec(&spec)?;
+        }
+        if let Some(bytes) = larger {
+            if spec.disk_bytes.is_none() && spec.boot.base().is_none() {
+                return Err(GuestError::NeedsRestart("the vm was started without a disk"));
+            }
+            monitor.execute("block_resize", json!({ "node-name": DISK_NODE, "size": bytes }))?;
+            spec.disk_bytes = Some(bytes);
+            folder.write_spec(&spec)?;
+        }
+        for port in added {
+            // An earlier call may have ended between the change and its record.
+            unpublish(&mut monitor, &port)?;
+            if !try_publish(&mut monitor, &port)? {
+                return Err(io::Error::other(cannot_publish(&port.to_string())).into());
+            }
+            spec.publish.push(port);
+            folder.write_spec(&spec)?;
+        }
+        Ok(())
+    }
+}
+
+fn monitor(folder: &Folder) -> Result<Session, GuestError> {
+    match folder.connect(MONITOR_SOCKET) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(GuestError::NeedsRestart("an earlier release of Blixard started the vm"))
+        }
+        stream => Ok(Session::monitor(stream?, MONITOR_TIMEOUT)?),
+    }
+}
+
+/// Returns false if QEMU cannot listen on the port.
+fn try_publish(monitor: &mut Session, port: &PortForward) -> io::Result<bool> {
+    Ok(monitor.execute_text(&format!("hostfwd_add {}", forward_rule(port)))?.is_empty())
+}
+
+/// Closes the listening socket of a port, if there is one. Its connections stay open.
+fn unpublish(monitor: &mut Session, port: &PortForward) -> io::Result<()> {
+    let rule = format!("{}:{}:{}", port.protocol.name(), port.host_addr, port.host_port);
+    monitor.execute_text(&format!("hostfwd_remove {rule}")).map(drop)
+}
+
+/// Connects to a port of the guest. QEMU's user network can only be entered through a port of the host, so this
+/// publishes one on a random loopback address for the time of one handshake.
+fn connect_to_port(monitor: &mut Session, guest_port: u16) -> io::Result<TcpStream> {
+    for _ in 0..TUNNEL_TRIES {
+        let [a, b, c, high, low, ..] = random().to_le_bytes();
+        let host_addr = Ipv4Addr::new(127, a.max(1), b, c.clamp(1, 254)).into();
+        let host_port = u16::from_be_bytes([high, low]).max(1024);
+        let port = PortForward { host_addr, host_port, guest_port, protocol: Protocol::Tcp };
+        if !try_publish(monitor, &port)? {
+            continue;
+        }
+        let stream = TcpStream::connect_timeout(&SocketAddr::new(host_addr, host_port), MONITOR_TIMEOUT);
+        // QEMU must accept the connection before it closes the listening socket. Each answer takes a turn of its main
+        // loop, and the second of these turns has certainly begun after the handshake.
+        for _ in 0..2 {
+            monitor.execute("query-status", json!({}))?;
+        }
+        unpublish(monitor, &port)?;
+        let stream = stream?;
+        stream.set_nodelay(true)?;
+        return Ok(stream);
+    }
+    Err(io::Error::other("QEMU cannot listen on a loopback address"))
+}
+
+fn random() -> u64 {
+    RandomState::new().hash_one(())
+}

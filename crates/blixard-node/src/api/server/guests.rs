@@ -1,0 +1,102 @@
+//! Access to running guests: tunnels to their ports and screens, logins, and live changes.
+
+use std::num::NonZeroU16;
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use blixard_api::headers::TUNNEL_UPGRADE;
+use blixard_api::{Fault, FaultKind, LogIn, LoginView, ssh};
+use blixard_core::{VmId, VmName};
+use blixard_hypervisor::{GuestError, TunnelEnd};
+use http::{StatusCode, header};
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+
+use super::forward::ById;
+use super::{Body, Freshness, Json, Path, Query, Server, vms};
+use crate::agent::login_authority;
+use crate::api::relay::carry;
+use blixard_runtime::clock;
+
+/// Lifetime of a certificate. It is used at once, but the clock of a guest may be hours ahead.
+const CERTIFICATE_MS: u64 = 24 * 60 * 60 * 1000;
+
+#[derive(schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct PortQuery {
+    /// TCP port of the guest.
+    port: NonZeroU16,
+}
+
+pub(super) async fn port(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+    Query(query): Query<PortQuery>,
+    request: Request,
+) -> Result<Response, Fault> {
+    tunnel(&server, vm, TunnelEnd::Port(query.port.get()), request).await
+}
+
+pub(super) async fn screen(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+    request: Request,
+) -> Result<Response, Fault> {
+    tunnel(&server, vm, TunnelEnd::Screen, request).await
+}
+
+/// Returns true for a request that opens a tunnel.
+pub(super) fn is_tunnel(request: &Request) -> bool {
+    request.headers().get(header::UPGRADE).is_some_and(|value| value == TUNNEL_UPGRADE)
+}
+
+async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> Result<Response, Fault> {
+    if !is_tunnel(&request) {
+        return Err(Fault::bad_request(format!("a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`")));
+    }
+    let socket = server.inner.agent.tunnel(vm, end).await.map_err(|error| fault(server, vm, error))?;
+    // Reads, writes and shutdowns are the same system calls for every stream socket.
+    let socket = std::os::unix::net::UnixStream::from(socket);
+    let guest = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
+    let guest = guest.map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    tokio::spawn(async move {
+        let carried = async { anyhow::Ok(carry(TokioIo::new(hyper::upgrade::on(request).await?), guest).await?) };
+        if let Err(error) = carried.await {
+            tracing::debug!(%vm, %error, "a tunnel failed");
+        }
+    });
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, TUNNEL_UPGRADE)];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}
+
+pub(super) async fn adjust(State(server): State<Server>, ById(vm): ById<VmId>) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    server.inner.agent.adjust(vm).await.map(Json).map_err(|error| fault(&server, vm, error))
+}
+
+fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
+    let name =
+        server.inner.raft.read(|state| state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.name.to_string()));
+    let text = match error {
+        GuestError::NotRunning => format!("vm {name} does not run: `blixard vm start {name}` starts it"),
+        GuestError::NeedsRestart(reason) => format!("{reason}: run `blixard vm restart {name}`"),
+        error => format!("vm {name}: {error}"),
+    };
+    Fault::new(FaultKind::Conflict, text)
+}
+
+pub(super) async fn log_in(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<LogIn>,
+) -> Result<Json<LoginView>, Fault> {
+    let (vm, client) = (vms::find(&server, &name).await?, context.caller.0);
+    let authority = server.inner.raft.read(|state| login_authority(state, &vm)).ok_or_else(|| {
+        let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
+        Fault::new(FaultKind::Conflict, text)
+    })?;
+    let mut nonce = [0; 32];
+    getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    tracing::info!(client = %client.short(), vm = %name, "signed a login to a guest");
+    let (holder, end) = (format!("blixard client {client}"), clock::now().plus_ms(CERTIFICATE_MS));
+    Ok(Json(LoginView { certificate: ssh::certificate(&authority, request.key, &holder, end, nonce) }))
+}

@@ -1,0 +1,323 @@
+//! Commands of `blixard vm`, with their arguments and help texts.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use blixard_api::StopVm;
+use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
+use blixard_core::{PublishedPort, VmName};
+use clap::{Args, Subcommand};
+
+use super::super::confirmation::Confirmation;
+use super::super::output::Output;
+use super::super::values;
+use super::ssh::{Destination, Patience};
+use super::wait::Limit;
+use super::{create, logs};
+use crate::failure::Exit;
+
+/// Time to wait for a stopped vm in addition to the guest's own time limit. Killing a guest takes milliseconds; the
+/// rest is for the report to arrive.
+const STOP_MARGIN: Duration = Duration::from_secs(60);
+
+/// Commands of `blixard vm`.
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum Verb {
+    /// Create a vm and start it. The scheduler chooses its node.
+    #[command(after_help = "Examples:
+  blixard vm create web --image debian --vcpus 2 --memory 1G --publish 8080:80/tcp
+  blixard vm create db --image debian --disk 50G --require disk=ssd --anti-affinity db
+  blixard vm create probe --image tiny --node 3 --restart never
+  blixard vm create web --image debian --ssh-key ~/.ssh/id_ed25519.pub --user-data cloud.yaml
+  blixard vm create web --image debian --config-file /etc/app.conf=doc:config/app.conf
+  blixard vm create web --image debian --count 3
+  blixard vm create desktop --cdrom installer.iso --disk 20G --memory 4G")]
+    Create(Box<create::Create>),
+    /// Open a shell in the guest, as root unless you name a user. This needs no published port.
+    #[command(after_help = "Examples:
+  blixard vm ssh web
+  blixard vm ssh debian@web      log in with a key of your own")]
+    Ssh {
+        /// The vm.
+        #[arg(value_name = "[USER@]NAME")]
+        to: Destination,
+        /// Run this command instead of a shell.
+        #[arg(value_name = "COMMAND", last = true)]
+        command: Vec<String>,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Run a command in the guest, with your standard input and output.
+    #[command(after_help = "Examples:
+  blixard vm exec web -- uname -a
+  blixard vm exec web -- sh -c 'ls /var/log | wc -l'
+  blixard vm exec -t web -- top
+
+The exit code is that of the command, or 255 if the connection fails.")]
+    Exec {
+        /// The vm.
+        #[arg(value_name = "[USER@]NAME")]
+        to: Destination,
+        /// The program and its arguments. No shell expands them.
+        #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
+        command: Vec<String>,
+        /// Give the command a terminal.
+        #[arg(short, long)]
+        tty: bool,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Copy files and folders to or from a guest.
+    #[command(after_help = "Examples:
+  blixard vm cp ./site web:/var/www
+  blixard vm cp web:/var/log/syslog .")]
+    Cp {
+        /// The sources, then the target. A path in a vm is [USER@]NAME:PATH.
+        #[arg(value_name = "PATH", required = true, num_args = 2..)]
+        paths: Vec<OsString>,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Forward TCP ports of this host to the guest, until Ctrl-C.
+    #[command(after_help = "Examples:
+  blixard vm forward web 8080:80      localhost:8080 reaches port 80 of the guest
+  blixard vm forward db 5432")]
+    Forward {
+        #[command(flatten)]
+        vm: Named,
+        /// The ports: [[ADDRESS:]LOCAL_PORT:]GUEST_PORT. The default address is 127.0.0.1.
+        #[arg(value_name = "PORTS", required = true, value_parser = super::tunnel::ports)]
+        ports: Vec<PublishedPort>,
+    },
+    /// Offer the guest's screen to a VNC viewer on this host, until Ctrl-C.
+    #[command(after_help = "Examples:
+  blixard vm screen desktop")]
+    Screen {
+        #[command(flatten)]
+        vm: Named,
+        /// Listen on this port of 127.0.0.1. Default: the first free one from 5900.
+        #[arg(long, value_name = "PORT")]
+        port: Option<u16>,
+    },
+    /// Change a vm. Prints what changes at once, and what at its next start.
+    #[command(after_help = "Examples:
+  blixard vm set web --memory 4G --publish 443:443/tcp
+  blixard vm set web --disk 50G --label team=shop")]
+    Set(Box<super::set::Set>),
+    /// Give a vm another name.
+    #[command(after_help = "Examples:
+  blixard vm rename web shop")]
+    Rename {
+        #[command(flatten)]
+        vm: Named,
+        /// The new name.
+        #[arg(value_name = "NEW_NAME")]
+        new: VmName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Connect standard input and output to the guest's ssh server. ssh runs this as its proxy command.
+    #[command(hide = true)]
+    SshProxy {
+        /// The host name that ssh connects to.
+        to: Destination,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Fetch the certificate for a login. The configuration of `blixard ssh-config` runs this.
+    #[command(hide = true)]
+    SshLogin {
+        /// The host name that ssh connects to.
+        to: Destination,
+    },
+    /// Start a vm that is stopped or has failed.
+    #[command(after_help = "Examples:
+  blixard vm start web
+  blixard vm start web --no-wait")]
+    Start {
+        #[command(flatten)]
+        vms: Names,
+        #[command(flatten)]
+        waiting: Waiting,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Stop a vm: ask the guest to shut down, and kill it after a time limit.
+    #[command(after_help = "Examples:
+  blixard vm stop web
+  blixard vm stop web --timeout 2m
+  blixard vm stop web --wait 10s || echo 'not stopped yet, or its node is unreachable'
+  blixard vm stop web --force")]
+    Stop {
+        #[command(flatten)]
+        vms: Names,
+        #[command(flatten)]
+        stopping: Stopping,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Restart a vm: stop it, and start it again on its node.
+    #[command(after_help = "Examples:
+  blixard vm restart web
+  blixard vm restart web --force")]
+    Restart {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        stopping: Stopping,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete a vm with its disk and all its files, whether it runs or not.
+    #[command(after_help = "Examples:
+  blixard vm delete web
+  blixard vm delete web db --yes")]
+    Delete {
+        #[command(flatten)]
+        vms: Names,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        waiting: Waiting,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show a vm: its settings, its node and its state.
+    #[command(after_help = "Examples:
+  blixard vm status web
+  blixard vm status web -o json")]
+    #[command(visible_alias = "show")]
+    Status {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Explain the placement of a vm: which nodes fit, and why the others do not.
+    #[command(after_help = "Examples:
+  blixard vm explain web
+  blixard vm explain web -o name      only the nodes that fit")]
+    Explain {
+        #[command(flatten)]
+        vm: Named,
+        /// Show a line for every node. Default: many nodes are grouped by the reason that excludes them.
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the vms.
+    #[command(after_help = "Examples:
+  blixard vm list
+  blixard vm list --stale -o json
+  blixard vm list -o name | xargs -n 1 blixard vm stop")]
+    #[command(visible_alias = "ps")]
+    List {
+        /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
+        #[arg(long)]
+        stale: bool,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Print the output of the guest's serial console.
+    #[command(after_help = "Examples:
+  blixard vm logs web
+  blixard vm logs -f --tail 20 web")]
+    Logs(logs::Logs),
+    /// Connect to the guest's serial console. Ctrl-] leaves it; the guest continues to run.
+    #[command(after_help = "Examples:
+  blixard vm console web
+  echo 'uname -a' | blixard vm console web      type this, print the answer, and exit")]
+    Console {
+        #[command(flatten)]
+        vm: Named,
+    },
+}
+
+/// Argument that names a vm.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Named {
+    /// The name of the vm.
+    #[arg(value_name = "NAME")]
+    pub(super) name: VmName,
+}
+
+/// Arguments that name vms.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Names {
+    /// The names of one or more vms.
+    #[arg(value_name = "NAME", required = true)]
+    pub(super) names: Vec<VmName>,
+}
+
+/// Arguments for waiting.
+#[derive(Debug, Clone, Copy, Args)]
+pub(in crate::cli) struct Waiting {
+    /// Return as soon as the request is accepted.
+    #[arg(long)]
+    no_wait: bool,
+    /// Wait at most this long for the result. The request itself continues after that.
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = values::duration, conflicts_with = "no_wait")]
+    timeout: Duration,
+}
+
+impl Waiting {
+    pub(super) fn limit(self) -> Option<Limit> {
+        (!self.no_wait).then_some(Limit { time: self.timeout, exit: Exit::WaitFailed })
+    }
+}
+
+/// Arguments for stopping a vm.
+#[derive(Debug, Clone, Copy, Args)]
+pub(in crate::cli) struct Stopping {
+    /// Give the guest this time to shut down before it is killed. [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    timeout: Option<Duration>,
+    /// Kill the guest at once, as a power cut would. Data that it has not written is lost.
+    #[arg(long, conflicts_with = "timeout")]
+    force: bool,
+    /// Return as soon as the request is accepted.
+    #[arg(long)]
+    no_wait: bool,
+    /// Wait at most this long for the result, then end with exit code 9. The request itself continues after that.
+    /// [default: 1m longer than the guest may take]
+    #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "no_wait")]
+    wait: Option<Duration>,
+}
+
+impl Stopping {
+    pub(super) fn request(self) -> StopVm {
+        let ms = |timeout: Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        StopVm { timeout_ms: if self.force { Some(0) } else { self.timeout.map(ms) } }
+    }
+
+    pub(super) fn limit(self) -> Option<Limit> {
+        if let Some(time) = self.wait {
+            return Some(Limit { time, exit: Exit::WaitEnded });
+        }
+        let grace = if self.force { Duration::ZERO } else { Duration::from_millis(STOP_TIMEOUT_MS_DEFAULT) };
+        let time = self.timeout.unwrap_or(grace).saturating_add(STOP_MARGIN);
+        (!self.no_wait).then_some(Limit { time, exit: Exit::WaitFailed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stop_flags_set_the_time_of_the_guest_and_the_time_limit() {
+        let stopping = |timeout, force| Stopping { timeout, force, no_wait: false, wait: None };
+        let failed_after = |time| Some(Limit { time, exit: Exit::WaitFailed });
+        assert_eq!(stopping(None, true).request().timeout_ms, Some(0));
+        assert_eq!(stopping(None, true).limit(), failed_after(STOP_MARGIN));
+        assert_eq!(stopping(None, false).request().timeout_ms, None);
+        assert_eq!(stopping(None, false).limit(), failed_after(STOP_MARGIN + Duration::from_secs(30)));
+        let minutes = Some(Duration::from_secs(120));
+        assert_eq!(stopping(minutes, false).request().timeout_ms, Some(120_000));
+        assert_eq!(Stopping { no_wait: true, ..stopping(minutes, false) }.limit(), None);
+        let short = Duration::from_secs(5);
+        let limit = Stopping { wait: Some(short), ..stopping(minutes, false) }.limit();
+        assert_eq!(limit, Some(Limit { time: short, exit: Exit::WaitEnded }));
+    }
+}

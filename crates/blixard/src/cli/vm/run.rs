@@ -1,0 +1,82 @@
+//! `blixard run`: from the name of an image to a shell in a new vm.
+
+use blixard_api::{Client, ClientError, FaultKind, ssh};
+use blixard_core::{ImageName, VmName};
+use clap::Args;
+
+use super::super::connect::NodeAddress;
+use super::super::{image, output};
+use super::create::Settings;
+use super::ssh::{Destination, Patience};
+use super::text;
+use super::wait::{Goal, Limit, Wait};
+use crate::failure::{Exit, Failure};
+
+/// Characters of an image's name in the name of its vm. The rest is for a number.
+const STEM_CHARS_MAX: usize = 50;
+
+/// Arguments of `blixard run`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Run {
+    /// An image of the cluster, or one that `blixard image search` lists, which is then downloaded.
+    #[arg(value_name = "IMAGE")]
+    image: ImageName,
+    /// Name the vm. Default: the name of the image, with a number if that is taken.
+    #[arg(long, value_name = "NAME")]
+    name: Option<VmName>,
+    #[command(flatten)]
+    settings: Settings,
+    #[command(flatten)]
+    patience: Patience,
+    /// Run this command instead of a shell.
+    #[arg(value_name = "COMMAND", last = true)]
+    command: Vec<String>,
+}
+
+/// Runs the command. Returns only on failure.
+pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<()> {
+    let stem: String = run.image.as_str().chars().take(STEM_CHARS_MAX).collect();
+    let stem = stem.replace(['.', '_'], "-");
+    let numbered = |number| {
+        let stem = stem.trim_matches('-');
+        if number == 1 { stem.parse() } else { format!("{stem}-{number}").parse() }.map_err(Failure::usage)
+    };
+    let mut vm = run.settings.vm(run.name.clone().map_or_else(|| numbered(1), Ok)?, run.image.clone())?;
+    let start = async |client: &Client| {
+        match client.image(&run.image).await {
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
+                image::import_named(client, &run.image).await?
+            }
+            found => drop(found?),
+        }
+        let mut number = 1;
+        let view = loop {
+            let error = match vm.create(client).await {
+                Ok(view) => break view,
+                Err(error) => error,
+            };
+            // Another command may take a name at any time.
+            let taken: Vec<VmName> = client.vms(false).await?.into_iter().map(|vm| vm.name).collect();
+            let is_conflict =
+                matches!(error.downcast_ref(), Some(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict);
+            if run.name.is_some() || !is_conflict || !taken.contains(&vm.request.name) {
+                return Err(error);
+            }
+            while taken.contains(&vm.request.name) {
+                number += 1;
+                vm.request.name = numbered(number)?;
+            }
+        };
+        let limit = Limit { time: run.patience.time, exit: Exit::WaitFailed };
+        let wait = Wait { name: view.name.clone(), id: view.id, goal: Goal::Settled(view.desired), limit };
+        Ok(wait.run(client).await?.unwrap_or(view))
+    };
+    let view = node.ask(start).await?;
+    let name = &view.name;
+    output::note(&format!(
+        "vm {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
+        text::on_node(&view)
+    ));
+    let to = Destination { user: ssh::USER.to_owned(), vm: view.name };
+    super::ssh::shell(&node, &to, &run.command, false, run.patience).await
+}

@@ -1,0 +1,101 @@
+//! Tunnels into a real guest, and changes while it runs, through a node that does not run it.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::Child;
+
+use crate::cluster::{Cluster, Plan};
+use crate::guests::{GuestPermits, run_in_guest};
+use crate::http_client;
+use crate::program::{TIMEOUT, eventually, free_port};
+
+/// Command that listens on this host until this value is dropped.
+pub(crate) struct Listening(Child);
+
+impl Listening {
+    /// Starts a command, and waits until it says where it listens.
+    pub(crate) fn start(cluster: &Cluster, line: &str) -> Self {
+        let (mut command, notes) =
+            (cluster.env.command(&line.split(' ').collect::<Vec<_>>()), cluster.env.path("notes"));
+        command.args(["--addr", &cluster.registry(1)]).stderr(std::fs::File::create(&notes).unwrap());
+        let mut listening = Self(command.spawn().unwrap());
+        eventually(line, || {
+            let notes = std::fs::read_to_string(&notes).unwrap();
+            assert!(listening.0.try_wait().unwrap().is_none(), "{line}: {notes}");
+            notes.contains("Ctrl-C ends").then_some(())
+        });
+        listening
+    }
+}
+
+impl Drop for Listening {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub(crate) fn free_tcp_port() -> u16 {
+    free_port("127.0.0.1") + 1000
+}
+
+fn page(port: u16) -> Option<String> {
+    http_client::get(&format!("127.0.0.1:{port}"), "/").map(|answer| answer.body)
+}
+
+#[test]
+fn a_running_guest_is_reached_and_changed_through_another_node() {
+    let _permits = GuestPermits::acquire(1);
+    let cluster = Cluster::start(Plan::qemu(2));
+    let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
+    cluster.import_tiny(2);
+    run("vm create web --image tiny --memory 256M --disk 16M --node 2").ends_with(0);
+    cluster.wait_for_boots(1, "web", 1);
+    let hello = Some("hello from web\n".to_owned());
+
+    let (web, closed) = (free_tcp_port(), free_tcp_port());
+    let _forward = Listening::start(&cluster, &format!("vm forward web {web}:80 {closed}:81"));
+    assert_eq!((page(web), page(closed)), (hello.clone(), None));
+    let mut console = cluster.console(1, "web");
+    run_in_guest(&mut console, "large", "head -c 12000000 /dev/zero >/www/large");
+    let mut paused = TcpStream::connect(("127.0.0.1", web)).unwrap();
+    paused.set_read_timeout(Some(TIMEOUT)).unwrap();
+    paused.write_all(b"GET /large HTTP/1.0\r\n\r\n").unwrap();
+    // These requests pass while the large answer fills all buffers, and that answer loses nothing.
+    assert!((0..10).all(|_| page(web) == hello));
+    let mut large = Vec::new();
+    paused.read_to_end(&mut large).unwrap();
+    assert_eq!(large.iter().filter(|byte| **byte == 0).count(), 12_000_000);
+
+    let published = free_tcp_port();
+    let set = run(&format!("vm set web --publish 127.0.0.1:{published}:80 --disk 32M --memory 320M")).ends_with(0);
+    let expected =
+        "vm web: changed now: ports, disk size\nvm web: changes at its next start (`blixard vm restart web`): memory\n";
+    assert_eq!((set.stdout.as_str(), page(published)), (expected, hello));
+    let sectors = |console: &mut _, marker: &str| run_in_guest(console, marker, "cat /sys/block/vda/size");
+    let mut tries = 0..;
+    eventually("the larger disk", || (sectors(&mut console, &format!("s{}", tries.next()?)) == "65536").then_some(()));
+    run(&format!("vm set web --unpublish {published}")).ends_with(0);
+    assert_eq!(page(published), None);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+    let blocked = run(&format!("vm set web --publish 127.0.0.1:{port}:80")).ends_with(0).stdout;
+    assert!(blocked.contains("not changed") && blocked.contains("it is in use"), "{blocked}");
+
+    run("vm stop web --force").ends_with(0);
+    assert!(run(&format!("vm forward web {published}:80")).ends_with(6).stderr.contains("does not run"));
+    assert!(run("vm start web").ends_with(8).stderr.contains("it is in use"), "a start fails without a long wait");
+    run("vm stop web").ends_with(0);
+    run(&format!("vm set web --unpublish {port} --disk 48M")).ends_with(0);
+    run("vm rename web shop").ends_with(0);
+    run("vm start shop").ends_with(0);
+    cluster.wait_for_boots(1, "shop", 2);
+    let mut console = cluster.console(1, "shop");
+    assert_eq!(
+        (sectors(&mut console, "later"), run_in_guest(&mut console, "name", "hostname")),
+        ("98304".into(), "shop".into())
+    );
+    let memory_kib: u64 =
+        run_in_guest(&mut console, "memory", "awk '/MemTotal/ {print $2}' /proc/meminfo").parse().unwrap();
+    assert!(memory_kib > 256 << 10, "{memory_kib} KiB");
+}

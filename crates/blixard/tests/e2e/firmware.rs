@@ -1,0 +1,91 @@
+//! Images that need UEFI or a CD drive, with real firmware.
+
+use std::io::{Cursor, Read, Write};
+use std::net::TcpStream;
+
+use crate::access::{Listening, free_tcp_port};
+use crate::cluster::{Cluster, Plan};
+use crate::guests::{GuestPermits, guest_file};
+use crate::program::{TIMEOUT, eventually};
+
+const CD_SECTOR: usize = 2048;
+
+/// Returns a CD whose boot code writes `CD!` to the serial port, and halts.
+fn installer() -> Vec<u8> {
+    let mut catalog = [0; 64];
+    catalog[0] = 1;
+    // The checksum and the signature of the first entry, then a bootable entry of one sector in sector 19.
+    catalog[28..32].copy_from_slice(&[0xaa, 0x55, 0x55, 0xaa]);
+    (catalog[32], catalog[38], catalog[40]) = (0x88, 4, 19);
+    // mov dx, 0x3f8; for each letter: mov al, letter; out dx, al; then: hlt; jmp back.
+    let letters = b"CD!".iter().flat_map(|letter| [0xb0, *letter, 0xee]);
+    let code: Vec<u8> = [0xba, 0xf8, 0x03].into_iter().chain(letters).chain([0xf4, 0xeb, 0xfd]).collect();
+    let mut cd = vec![0; 512 * CD_SECTOR];
+    let parts: [(usize, &[u8]); 5] = [
+        (16 * CD_SECTOR, b"\x01CD001\x01"),
+        (17 * CD_SECTOR, b"\0CD001\x01EL TORITO SPECIFICATION"),
+        (17 * CD_SECTOR + 71, &[18]),
+        (18 * CD_SECTOR, &catalog),
+        (19 * CD_SECTOR, &code),
+    ];
+    parts.into_iter().for_each(|(at, bytes)| cd[at..at + bytes.len()].copy_from_slice(bytes));
+    cd
+}
+
+/// Returns a disk without boot code, whose EFI system partition has the test guest's kernel as its boot loader.
+fn uefi_disk() -> Vec<u8> {
+    let mut partition = Cursor::new(vec![0; 40 << 20]);
+    fatfs::format_volume(&mut partition, fatfs::FormatVolumeOptions::new()).unwrap();
+    {
+        let volume = fatfs::FileSystem::new(&mut partition, fatfs::FsOptions::new()).unwrap();
+        let folder = volume.root_dir().create_dir("EFI").unwrap().create_dir("BOOT").unwrap();
+        folder.create_file("BOOTX64.EFI").unwrap().write_all(&std::fs::read(guest_file("vmlinuz")).unwrap()).unwrap();
+    }
+    let mut disk = vec![0; 1 << 20];
+    disk[446..462]
+        .copy_from_slice(&[[0; 4], [0xef, 0, 0, 0], 2048_u32.to_le_bytes(), (40_u32 << 11).to_le_bytes()].concat());
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    [disk, partition.into_inner()].concat()
+}
+
+#[test]
+fn a_cd_and_a_disk_for_uefi_boot() {
+    let _permits = GuestPermits::acquire(1);
+    let cluster = Cluster::start(Plan::qemu(1));
+    let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
+    let prints = |vm, text: &str| eventually(text, || cluster.vm_log(1, vm).contains(text).then_some(()));
+
+    cluster.env.write("Installer 1.iso", installer());
+    cluster.run(1, &["vm", "create", "desktop", "--cdrom", "Installer 1.iso", "--disk", "64M"]).ends_with(0);
+    prints("desktop", "CD!");
+    assert!(run("vm create other --image installer-1").ends_with(6).stderr.contains("--disk"));
+    let port = free_tcp_port();
+    let _screen = Listening::start(&cluster, &format!("vm screen desktop --port {port}"));
+    let mut viewer = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    viewer.set_read_timeout(Some(TIMEOUT)).unwrap();
+    // The version, no authentication, a shared screen. The last answer begins with the width and the height.
+    let mut exchange = |sent: &[u8], bytes| {
+        let mut answer = vec![0; bytes];
+        viewer.write_all(sent).and_then(|()| viewer.read_exact(&mut answer)).map(|()| answer).unwrap()
+    };
+    let version = exchange(b"", 12);
+    assert_eq!(
+        (version.as_slice(), exchange(&version, 2), exchange(&[1], 4)),
+        (&b"RFB 003.008\n"[..], vec![1, 1], vec![0; 4])
+    );
+    assert_ne!(exchange(&[1], 4), [0; 4]);
+    run("vm delete desktop").ends_with(0);
+
+    cluster.env.write("uefi.raw", uefi_disk());
+    run("image import uefi.raw").ends_with(0);
+    let vm = run("vm create modern --image uefi -o json").ends_with(0).json();
+    prints("modern", "BdsDxe: starting Boot");
+    assert!(cluster.vm_log(1, "modern").contains("UEFI Misc Device"));
+    let variables = std::fs::read(cluster.vm_dir(1, &vm).join("uefi-vars.fd")).unwrap();
+    let name: Vec<u8> = "BootOrder".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert!(
+        variables.windows(name.len()).any(|bytes| bytes == name),
+        "the firmware keeps its variables in the vm's folder"
+    );
+    assert!(run("vm screen modern").ends_with(6).stderr.contains("vm set modern --screen"));
+}

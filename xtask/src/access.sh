@@ -1,0 +1,64 @@
+# Uses a Debian guest on node 2 through node 1. PROGRAM is the path of blixard.
+blixard() { "$PROGRAM" "$@"; }
+step() { echo "access: $*"; }
+same() { [ "$1" = "$2" ] || { echo "expected \"$2\", got \"$1\"" >&2; exit 1; }; }
+exit_code() { "$@" >&2 && echo 0 || echo $?; }
+# Repeats a command until it succeeds, for at most five minutes.
+eventually() {
+    deadline=$(($(date +%s) + 300))
+    until "$@"; do
+        [ "$(date +%s)" -lt "$deadline" ] || { echo "timeout: $*" >&2; blixard vm status debian >&2; exit 1; }
+        sleep 1
+    done
+}
+
+step "run gives a command in a new guest, whose user data has files and an error"
+ssh-keygen -q -t ed25519 -N '' -f own
+printf '#cloud-config\nwrite_files:\n- {path: /etc/note, content: mine}\nruncmd: [[sh, -c, exit 3]]\n' >user.yaml
+same "$(blixard run debian --node 2 --memory 1G --timeout 10m --ssh-key own.pub --user-data user.yaml -- cat /etc/note)" mine
+
+step "exec passes arguments, input, output and the exit code"
+same "$(blixard vm exec debian -- printf '[%s]' 'two words' '$HOME' '')" '[two words][$HOME][]'
+head -c 8000000 /dev/urandom >large
+same "$(blixard vm exec debian -- cat <large | cksum)" "$(cksum <large)"
+same "$(exit_code blixard vm exec debian -- sh -c 'exit 42')" 42
+
+step "ssh opens a shell"
+same "$(echo 'echo "$(id -un)@$(uname -n)"' | blixard vm ssh debian | tail -n 1)" root@debian
+blixard vm exec -t debian -- test -t 0 </dev/null
+
+step "cp copies folders in both directions"
+mkdir -p 'site/sub folder'
+cp large 'site/sub folder/grüße'
+blixard vm cp site debian:/srv
+blixard vm cp debian:/srv/site back
+diff -r site back
+
+step "plain ssh works with the printed configuration, as root and with the user's own key"
+blixard ssh-config >ssh_config
+same "$(env -u BLIXARD_NODE_ADDR ssh -n -F ssh_config debian.blixard id -un)" root
+same "$(ssh -n -F ssh_config -i own debian@debian.blixard id -un)" debian
+
+step "another client logs in as an operator, and not as a viewer"
+other() { BLIXARD_STATE_DIR="$PWD/other" "$PROGRAM" "$@"; }
+blixard cluster grant "$(other client id -o name)" --role viewer
+same "$(exit_code other vm exec debian -- true)" 4
+blixard cluster grant "$(other client id -o name)" --role operator
+other vm exec debian -- true
+
+step "status and list show what the guest agent reports"
+has_finished() { blixard vm status debian | grep '^cloud-init  *finished, first error: .*runcmd'; }
+eventually has_finished
+blixard vm list | grep ' 10.0.2.15 '
+
+step "the disk grows at once, and the memory with a restart"
+blixard vm set debian --disk 3G --memory 768M
+has_grown() { [ "$(blixard vm exec debian -- blockdev --getsize64 /dev/vda)" = 3221225472 ]; }
+eventually has_grown
+blixard vm rename debian shop
+blixard vm restart shop --timeout 2m
+memory_kib=$(blixard vm exec --timeout 10m shop -- awk '/MemTotal/ { print $2 }' /proc/meminfo)
+same "$((memory_kib > 600000 && memory_kib < 786432))" 1
+same "$(blixard vm exec shop -- uname -n)" shop
+same "$(blixard vm exec shop -- grep -c cert-authority /root/.ssh/authorized_keys)" 1
+blixard vm delete shop
