@@ -28,7 +28,12 @@ const ZSH_NAMES: &str = r#"    local names
         return
     fi
 "#;
-const FISH_NAMES: &str = "complete -c blixard -f -n 'set -g __blixard_names (blixard names (commandline -cp) 2>/dev/null)' -a '$__blixard_names'\n";
+const FISH_NAMES: &str = r#"function __blixard_names
+    blixard names (commandline -cp) 2>/dev/null
+end
+complete -c blixard -f -n '__blixard_names >/dev/null' -a '(__blixard_names)'
+complete -c blixard -x -l image -l base -l vm -n '__blixard_names >/dev/null' -a '(__blixard_names)'
+"#;
 
 /// Arguments of `blixard completions`.
 #[derive(Debug, Args)]
