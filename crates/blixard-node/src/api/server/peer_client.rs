@@ -187,7 +187,8 @@ pub(super) async fn forward(
             let passed = async {
                 let (client, node) = tokio::try_join!(client, node)?;
                 let (client, node) = (TokioIo::new(client), TokioIo::new(node));
-                anyhow::Ok(if place.is_some() { carry(client, node).await? } else { relay(client, node).await? })
+                let copied = if place.is_some() { carry(client, node).await } else { relay(client, node).await };
+                anyhow::Ok(copied?)
             };
             if let Err(error) = passed.await {
                 tracing::debug!(%error, "forwarding a stream failed");
