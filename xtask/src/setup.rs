@@ -255,8 +255,10 @@ mod tests {
         use Distribution::{Alpine, Arch, Debian, Fedora, Ubuntu};
         for distribution in [Debian, Ubuntu, Fedora, Arch, Alpine] {
             for tool in ALL_TOOLS.concat() {
-                let is_optional =
-                    matches!(tool, Tool::Zstd | Tool::Cpio | Tool::Miniupnpd | Tool::SystemdAnalyze | Tool::Lintian);
+                let is_optional = matches!(
+                    tool,
+                    Tool::Zstd | Tool::Cpio | Tool::Miniupnpd | Tool::SystemdAnalyze | Tool::Lintian | Tool::Mmdebstrap
+                );
                 assert!(is_optional || tool.package(distribution).is_some(), "{tool:?} on {distribution:?}");
             }
         }

@@ -2,6 +2,7 @@
 //! nodes and API clients use them to find the node's key.
 
 use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -88,8 +89,10 @@ pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
         .checked_add(HTTP_PORT_OFFSET)
         .with_context(|| format!("port {port} is too high: the HTTP port is {HTTP_PORT_OFFSET} higher"))?;
     let url = format!("http://{}:{port}/bootstrap", if host.contains(':') { format!("[{host}]") } else { host.into() });
+    let has_connected = AtomicBool::new(false);
     let exchange = || async {
         let stream = TcpStream::connect((host, port)).await.context("connect")?;
+        has_connected.store(true, Ordering::Relaxed);
         let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(driver);
         let request =
@@ -106,12 +109,40 @@ pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
     let begin = Instant::now();
     let mut failures = 0;
     loop {
-        let timed_out = || anyhow::anyhow!("no answer within {} s", FETCH_TIMEOUT.as_secs());
-        let answer = tokio::time::timeout(FETCH_TIMEOUT, exchange()).await.unwrap_or_else(|_| Err(timed_out()));
-        match answer {
-            Err(error) if closed_without_response(&error) && begin.elapsed() < BUSY_TIMEOUT => failures += 1,
-            answer => return answer.with_context(|| format!("request {url}")),
+        let answer = tokio::time::timeout(FETCH_TIMEOUT, exchange()).await;
+        let is_busy = match &answer {
+            Ok(answer) => answer.as_ref().is_err_and(closed_without_response),
+            // A host that accepts the connection is up. It or this host is only slow.
+            Err(_) => has_connected.load(Ordering::Relaxed),
+        };
+        if !is_busy || begin.elapsed() >= BUSY_TIMEOUT {
+            let timed_out = |_| Err(anyhow::anyhow!("no answer within {} s", begin.elapsed().as_secs()));
+            return answer.unwrap_or_else(timed_out).with_context(|| format!("request {url}"));
         }
+        failures += 1;
         tokio::time::sleep(backoff::after(failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX)).await;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_is_too_busy_to_answer_is_asked_again() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer = format!("127.0.0.1:{}", listener.local_addr().unwrap().port() - HTTP_PORT_OFFSET);
+        tokio::spawn(async move {
+            let _unanswered = listener.accept().await.unwrap();
+            let (mut second, _) = listener.accept().await.unwrap();
+            second.read_exact(&mut [0; 4]).await.unwrap();
+            second.write_all(b"HTTP/1.1 503 Busy\r\ncontent-length: 6\r\n\r\nsecond").await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        let error = format!("{:#}", fetch(&peer).await.unwrap_err());
+        assert!(error.ends_with(": second"), "{error}");
     }
 }

@@ -87,7 +87,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
         seen.contains("<seed:brought: along:seed>").then_some(())
     });
     // The check uses programs of the guest, not of this project: its kernel, sed and base64.
-    let content = r"sed -n 's/.*content...\([A-Za-z0-9+/=]*\).*/\1/p' /seed/vendor-data | base64 -d";
+    let content = r"sed -n 's/.*content...\([A-Za-z0-9+/=]*\)...encoding.*/\1/p' /seed/vendor-data | base64 -d";
     assert_eq!(run_in_guest(&mut one, "file", content), "level = 3");
     assert_eq!(run_in_guest(&mut two, "name", "hostname"), "web");
     one.finds("the output of the other console's command", |seen| seen.contains("<name:web:name>").then_some(()));

@@ -97,7 +97,8 @@ async fn a_write_that_is_lost_during_a_read_is_not_acknowledged() {
     let writing = a.documents.write(&space, &key, None, Some((BlobHash([7; 32]), 1)));
     let (written, read) = tokio::join!(biased; writing, a.documents.entries_of(&space));
     limit_file_size(false);
-    read.expect_err("the write was within the limit");
+    // The node's own scan may have come between both requests, and received the error instead.
+    assert!(read.unwrap_or_default().iter().all(|entry| entry.key != key), "the write was within the limit");
     written.expect_err("the lost write was acknowledged");
     a.stop().await;
 }
