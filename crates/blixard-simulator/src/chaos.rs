@@ -74,7 +74,9 @@ fn crash_with(world: &Arc<World>, number: u64, power_lost: bool) {
 /// Starts a member whose process does not run.
 pub(crate) fn restart(world: &Arc<World>, number: u64) {
     if world.with_host(number, |host| host.running.is_none() && host.is_member) {
-        node::start(world, number, if number == 1 { StartMode::Create } else { StartMode::Join });
+        // When host 1 is set up again, its new node joins like any other.
+        let is_founder = number == 1 && world.with_host(number, |host| host.setups == 0);
+        node::start(world, number, if is_founder { StartMode::Create } else { StartMode::Join });
     }
 }
 

@@ -1,6 +1,6 @@
 //! Writes documents.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail};
 use blixard_core::{BlobHash, DocumentKey, DocumentName};
 use iroh_blobs::Hash;
 use iroh_docs::sync::MAX_TIMESTAMP_FUTURE_SHIFT;
@@ -9,6 +9,10 @@ use iroh_docs::{ContentStatus, Record, SignedEntry};
 use super::stored::{Entry, Space, next_stamp, stored_key};
 use super::{DOCUMENTS_MAX, DocumentError, DocumentSize, Documents, KEYS_MAX, VALUE_BYTES_MAX};
 use blixard_runtime::clock;
+
+/// Limit on insertions of one entry. Until a deletion has been read once, an older value from another member replaces
+/// it: see [`super::deletions`].
+const WRITE_ATTEMPTS: usize = 8;
 
 impl Documents {
     /// Creates a document, which then reaches all members. An existing document stays as it is.
@@ -127,12 +131,19 @@ impl Documents {
         // copy of them.
         let own = inner.transport.id().0;
         let writing = async {
-            inner.store.insert_remote(space.id, entry, own, ContentStatus::Complete).await?;
-            inner.store.flush_store().await?;
-            // A read by another task may have flushed the entry first, and received the error.
-            let kept = self.written(space, key).await?;
-            ensure!(kept.is_some_and(|kept| kept.stamp_us >= stamp), "the entry was not written to the disk");
-            anyhow::Ok(())
+            for attempt in 1..=WRITE_ATTEMPTS {
+                let inserted = inner.store.insert_remote(space.id, entry.clone(), own, ContentStatus::Complete).await;
+                // A later attempt is refused when the store has got the entry back in the meantime.
+                if attempt == 1 {
+                    inserted?;
+                }
+                inner.store.flush_store().await?;
+                // A read by another task may have flushed the entry first, and received the error.
+                if self.written(space, key).await?.is_some_and(|kept| kept.stamp_us >= stamp) {
+                    return Ok(());
+                }
+            }
+            bail!("the entry was not written to the disk")
         };
         writing.await.inspect_err(|_| inner.write_failed.notify_one())?;
         Ok(written)

@@ -124,3 +124,39 @@ async fn a_ticket_works_again_when_its_unreadable_record_is_fetched() {
     a.stop().await;
     b.stop().await;
 }
+
+#[tokio::test]
+async fn a_deletion_holds_when_its_older_value_arrives_during_the_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = TestNode::start(dir.path()).await;
+    introduce(&[&a]);
+    let (document, inner) = (config(), &a.documents.inner);
+    let mut interruptions = 0;
+    for round in 0..20 {
+        let key = format!("key{round}");
+        a.set(&key, "value").await;
+        let space = a.documents.space(&document).await.unwrap().id;
+        // This read bypasses the protection of deletions.
+        let stored = async || {
+            let found = inner.store.get_exact(space, inner.author.id(), stored_key(&key).into(), true);
+            found.await.unwrap().unwrap()
+        };
+        let (older, key) = (stored().await, name(&key));
+        let mut older = Some(older);
+        let mut deleting = std::pin::pin!(a.documents.delete(&document, &key));
+        let deleted = loop {
+            if let std::task::Poll::Ready(deleted) = futures::poll!(&mut deleting) {
+                break deleted;
+            }
+            let is_deleted = stored().await.content_len() == 0;
+            if let Some(older) = older.take_if(|_| is_deleted) {
+                inner.store.insert_remote(space, older, [1; 32], ContentStatus::Complete).await.unwrap();
+                interruptions += 1;
+            }
+        };
+        assert!(deleted.unwrap().is_deleted());
+        assert_eq!(a.get(key.as_str()).await, None);
+    }
+    assert!(interruptions > 0);
+    a.stop().await;
+}
