@@ -5,6 +5,7 @@
 //! cluster on behalf of the client that requested it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::{
@@ -13,9 +14,10 @@ use blixard_core::{
 };
 use blixard_hypervisor::InspectError;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
 use super::{CatalogServices, Catalogs};
-use crate::documents::DocumentError;
+use crate::documents::{Contact, DocumentError};
 use crate::transfers::{Priority, TransferStatus};
 use blixard_runtime::clock;
 use blixard_runtime::kept::FileKind;
@@ -24,6 +26,9 @@ use blixard_runtime::kept::FileKind;
 const QEMU_IMG: &str = "qemu-img";
 /// Limit on the running pulls of one node: more would only wait for each other.
 const PULLS_MAX: usize = 64;
+/// Time for which a pull waits for the first answer of a catalog's cluster, and the interval of its checks.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// An image that is being pulled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,10 +193,16 @@ impl Catalogs {
             return Err(PullError::NotFollowed(catalog.clone()));
         }
         let not_published = || PullError::NotPublished(catalog.clone(), published.clone());
-        match documents.get_joined(catalog, &super::image_key(published)?).await {
-            Ok((_, value)) => super::PublishedImage::decode(&value).ok_or_else(not_published),
-            Err(DocumentError::NoKey(..)) => Err(not_published()),
-            Err(error) => Err(error.into()),
+        let deadline = Instant::now() + FIRST_CONTACT_TIMEOUT;
+        loop {
+            // A catalog that was just followed is empty until the other cluster has answered.
+            let is_new = documents.contact(catalog).unwrap_or_default() == Contact::default();
+            match documents.get_joined(catalog, &super::image_key(published)?).await {
+                Ok((_, value)) => return super::PublishedImage::decode(&value).ok_or_else(not_published),
+                Err(DocumentError::NoKey(..)) if is_new && Instant::now() < deadline => sleep(CHECK_EVERY).await,
+                Err(DocumentError::NoKey(..)) => return Err(not_published()),
+                Err(error) => return Err(error.into()),
+            }
         }
     }
 

@@ -217,3 +217,17 @@ async fn a_catalog_ticket_gives_access_only_to_published_images() {
     client.stop_document_share(&DocumentName::catalog(), share).await.unwrap();
     assert_eq!(sent_to_unknown_client(&node, secret, blob(&tiny)).await, None, "the ticket was stopped");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_can_be_pulled_right_after_its_catalog_was_followed() {
+    let (theirs, ours) = (Bench::new(), Bench::new());
+    let (_, _their_node, publisher) = theirs.one(&[]).await;
+    let (_, _our_node, client) = ours.one(&[]).await;
+    let tiny = import(&publisher, "tiny", kernel(1, 4096)).await;
+    publisher.publish_image(&tiny.name, &PublishImage { note: None }).await.unwrap();
+    let (_, ticket) = ticket(&publisher).await;
+    client.join_document(&upstream(), &ticket).await.unwrap();
+    pull(&client, "tiny", &PullImage { name: None, again: false }).await;
+    until("the image to be added", async || client.image(&tiny.name).await.is_ok_and(|image| image.id == tiny.id))
+        .await;
+}
