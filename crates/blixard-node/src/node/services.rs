@@ -79,6 +79,7 @@ impl Services {
             shares_images: config.shares_images(),
         };
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
+        let signals = Signals::new();
         let server = Server::new(ApiServices {
             me: config.id,
             raft,
@@ -91,8 +92,9 @@ impl Services {
             agent: agent.clone(),
             metrics,
             host_checks: host_checks(&config)?,
+            departure: signals.departure.clone(),
         });
-        let (config, signals) = (Arc::new(config), Signals::new());
+        let config = Arc::new(config);
         Ok(Self { config, data, core, transfers, shares, driver, agent, catalogs, server, signals })
     }
 

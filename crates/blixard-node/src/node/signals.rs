@@ -5,6 +5,7 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::Ended;
+use crate::departure::Departure;
 use crate::http::Stage;
 use blixard_runtime::secret::without_tickets;
 
@@ -17,6 +18,8 @@ pub(super) struct Signals {
     pub(super) stage: watch::Sender<Stage>,
     /// Time from which guests may start, once it is known.
     pub(super) begin: watch::Sender<Option<Instant>>,
+    /// Confirmation that the cluster has removed this node.
+    pub(super) departure: Departure,
     /// Reason why the node has to end, once there is one.
     pub(super) end: watch::Sender<Option<Ended>>,
 }
@@ -27,6 +30,7 @@ impl Signals {
             contact: watch::Sender::new(false),
             stage: watch::Sender::new(Stage::Starting("the node is starting".into())),
             begin: watch::Sender::new(None),
+            departure: Departure::default(),
             end: watch::Sender::new(None),
         }
     }

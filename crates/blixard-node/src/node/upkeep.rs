@@ -96,13 +96,13 @@ impl ThisNode {
 
     /// Returns the members to send a hello to: all other voters, which are few and include the leader, and in each
     /// round some of the other members. When a node returns, all voters that its replica knows may have been removed,
-    /// but any member knows the current ones. If members are `silent`, returns only these.
-    fn hello_targets(&self, round: usize, known: &[Member], silent: &BTreeSet<NodeId>) -> Vec<PeerAddress> {
+    /// but any member knows the current ones. The members `saved` by the last run count as well, because a replica may
+    /// start from an older snapshot. If members are `silent`, returns only these.
+    fn hello_targets(&self, round: usize, saved: &[Member], silent: &BTreeSet<NodeId>) -> Vec<PeerAddress> {
         let voters = self.raft.view().voters;
         let mut members = join::members(&self.raft);
-        if members.is_empty() {
-            members = known.to_vec();
-        }
+        let listed: BTreeSet<EndpointId> = members.iter().map(|member| member.address.endpoint).collect();
+        members.extend(saved.iter().filter(|member| !listed.contains(&member.address.endpoint)).cloned());
         members.retain(|member| member.id != self.record.id && (silent.is_empty() || silent.contains(&member.id)));
         let (voters, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| voters.contains(&member.id));
         let start = (round * HELLO_OTHERS).checked_rem(others.len()).unwrap_or(0);
@@ -216,14 +216,14 @@ pub(super) async fn keep_membership(
     driver: Arc<dyn Driver>,
     signals: Signals,
 ) {
-    let Signals { contact, stage, begin, end } = signals;
+    let Signals { contact, stage, begin, departure, end } = signals;
     let id = me.record.id;
     let mut was_member = false;
     let mut hellos = Hellos::default();
     let mut round = 0;
     let mut announced_addresses = me.transport.own_addresses();
     let mut registry = None;
-    let members_before = enter::known_members(data.path());
+    let mut members_before = enter::known_members(data.path());
     loop {
         let view = me.raft.view();
         if let Some(reason) = view.stopped {
@@ -268,6 +268,7 @@ pub(super) async fn keep_membership(
                 }
             }
             None if was_member => {
+                departure.confirm();
                 leave(&me, &data, RemovalReason::Removed, &agent, &driver).await;
                 end.send_replace(Some(Ended::Removed(id)));
                 return;
@@ -277,6 +278,9 @@ pub(super) async fn keep_membership(
         // The first hello is sent at the start, so that the others close their connections to the earlier process. It
         // does not depend on the replica, which may be older than this node's membership and lack a newer leader.
         let is_lost = view.leader.is_none() || !*contact.borrow();
+        if !is_lost {
+            members_before.clear();
+        }
         let own = me.transport.own_addresses();
         if own != announced_addresses {
             me.transport.forget_seen().await;
@@ -284,7 +288,7 @@ pub(super) async fn keep_membership(
         let has_moved = own != announced_addresses;
         // Silent members may not be down: they may have continued without this leader and its followers.
         let silent = if is_lost { BTreeSet::new() } else { silent_members(&view) };
-        let is_urgent = is_lost || has_moved;
+        let is_urgent = is_lost || has_moved || departure.is_awaited();
         if let Some(silent) = hellos.due(Instant::now(), is_urgent, || me.transport.may_be_behind_nat(), silent) {
             if silent.is_empty() {
                 announced_addresses = own;
@@ -305,6 +309,9 @@ pub(super) async fn keep_membership(
             // Without other members, or when none can be reached, guests may start at once.
             guests::start_from(&begin, Instant::now());
             if let Err(HelloError::Gone(why)) = result {
+                if why == RemovalReason::Removed {
+                    departure.confirm();
+                }
                 leave(&me, &data, why, &agent, &driver).await;
                 end.send_replace(Some(Ended::Removed(id)));
                 return;
@@ -333,8 +340,8 @@ pub(super) mod tests {
     use crate::agent::tests::agent;
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
-    use blixard_core::ConsensusError;
-    use blixard_transport::SecretKey;
+    use blixard_core::{ConsensusError, SecretHash, Token, TokenId, UnixMs};
+    use blixard_transport::{Protocol, SecretKey};
 
     pub(crate) fn record(id: NodeId, endpoint: EndpointId) -> NodeRecord {
         testing::node(id, endpoint, "0.1.0")
@@ -352,6 +359,60 @@ pub(super) mod tests {
         assert_eq!(me.record_in(&state), None);
         state.nodes.insert(NodeId(4), me.record.clone());
         assert_eq!(me.record_in(&state), Some(&me.record));
+    }
+
+    #[tokio::test]
+    async fn hellos_also_go_to_saved_members_that_an_outdated_replica_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let transport = testing::transport().await;
+        let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
+        let (removed, current) = (SecretKey::generate().id(), SecretKey::generate().id());
+        let cluster = testing::create_cluster(&raft, record(NodeId(2), removed)).await;
+        let me = ThisNode { record: record(NodeId(4), transport.id()), cluster, transport, raft };
+        let address = PeerAddress { endpoint: current, addresses: vec![], relay_url: None };
+        let targets = me.hello_targets(0, &[Member { id: NodeId(3), address }], &BTreeSet::new());
+        assert_eq!(targets.iter().map(|target| target.endpoint).collect::<Vec<_>>(), [removed, current]);
+    }
+
+    /// Starts a group with one voter, whose state has these two members. The second one founds the cluster.
+    async fn cluster_of(dir: &std::path::Path, transport: &Transport, members: [NodeRecord; 2]) -> (Raft, ClusterId) {
+        let [node, founder] = members;
+        let raft = testing::single_leader(dir, transport).await;
+        let cluster = testing::create_cluster(&raft, founder).await;
+        let (id, secret_hash) = (TokenId([1; 8]), SecretHash([1; 32]));
+        let token = Token { id, secret_hash, uses_left: None, expires_at: None, revoked: false, created_at: UnixMs(0) };
+        for change in [Change::CreateToken(token), Change::AdmitNode { node, token: Some((id, secret_hash)) }] {
+            raft.propose(&testing::command(change)).await.unwrap().unwrap();
+        }
+        (raft, cluster)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn members_confirm_a_departure_that_the_leader_has_not_reported() {
+        let (node, member) = (TestNode::start().await, testing::transport().await);
+        let transport = node.transport.clone();
+        let (id, own) = (NodeId(3), transport.address());
+        let mine = NodeRecord { addresses: own.addresses, ..record(id, transport.id()) };
+        let theirs = NodeRecord { addresses: member.address().addresses, ..record(testing::NODE, member.id()) };
+        // Two separate groups, so that this node's replica never learns of the removal.
+        let (raft, cluster) = cluster_of(&node.dir.join("mine"), &transport, [mine.clone(), theirs.clone()]).await;
+        let (others, _) = cluster_of(&node.dir.join("theirs"), &member, [mine.clone(), theirs]).await;
+        member.serve(vec![(Protocol::Join, join::handler(others.clone(), member.clone(), Arc::default()))]);
+        let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
+        let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
+        let (signals, agent) = (Signals::new(), agent(&node, raft.clone()));
+        signals.contact.send_replace(true);
+        let me = ThisNode { record: mine, cluster, transport, raft };
+        let keeping = tokio::spawn(keep_membership(me, data, agent, driver, signals.clone()));
+        // The hello at the start is accepted.
+        signals.begin.subscribe().wait_for(Option::is_some).await.unwrap();
+
+        others.propose(&testing::command(Change::RemoveNode { node: id, force: true })).await.unwrap().unwrap();
+        // The next regular hello is due after 30 s at the earliest.
+        let confirmed = tokio::time::timeout(Duration::from_secs(20), signals.departure.confirmed()).await;
+        confirmed.expect("the node does not ask the members");
+        keeping.abort();
+        member.close().await;
     }
 
     #[tokio::test]

@@ -1,11 +1,16 @@
 //! Requests about the cluster and its nodes.
 
+use std::time::Duration;
+
 use axum::extract::State;
 use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
 
 use super::view::GroupStatus;
-use super::{Body, Freshness, Json, Path, Query, Server};
+use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
 use blixard_api::{ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
+
+/// Time for which a node waits for the leader's answer to its own removal, before it also asks the other members.
+const ASK_MEMBERS_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn show(
     State(server): State<Server>,
@@ -38,7 +43,7 @@ pub(super) async fn leave(
     Body(context, request): Body<RemoveNode>,
 ) -> Result<Json<NodeId>, Fault> {
     let me = server.inner.me;
-    server.change(context.on_node(me), Change::RemoveNode { node: me, force: request.force }).await?;
+    remove_node(&server, context.on_node(me), me, request.force).await?;
     Ok(Json(me))
 }
 
@@ -47,8 +52,22 @@ pub(super) async fn remove(
     Path(node): Path<NodeId>,
     Body(context, request): Body<RemoveNode>,
 ) -> Result<Json<()>, Fault> {
-    server.change(context, Change::RemoveNode { node, force: request.force }).await?;
-    Ok(Json(()))
+    remove_node(&server, context, node, request.force).await.map(Json)
+}
+
+async fn remove_node(server: &Server, context: RequestContext, node: NodeId, force: bool) -> Result<(), Fault> {
+    let own_departure = async {
+        tokio::time::sleep(ASK_MEMBERS_AFTER).await;
+        server.inner.departure.confirmed().await;
+    };
+    tokio::select! {
+        () = own_departure, if node == server.inner.me => Ok(()),
+        answer = server.change(context, Change::RemoveNode { node, force }) => match answer {
+            // A removed node stops its consensus, which ends the wait for the leader with a fault.
+            Err(_) if node == server.inner.me && server.inner.departure.is_confirmed() => Ok(()),
+            answer => answer.map(drop),
+        },
+    }
 }
 
 async fn view(server: &Server) -> Result<ClusterView, Fault> {

@@ -52,6 +52,7 @@ use tracing::{Instrument, info_span};
 
 use crate::agent::Agent;
 use crate::catalogs::Catalogs;
+use crate::departure::Departure;
 use crate::documents::Documents;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
@@ -106,6 +107,7 @@ pub(crate) struct ApiServices {
     pub(crate) agent: Agent,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) host_checks: HostChecks,
+    pub(crate) departure: Departure,
 }
 
 struct Inner {
