@@ -15,7 +15,7 @@ mod shares;
 mod transfers;
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use axum::body::Body;
@@ -62,6 +62,8 @@ pub struct Client {
     peers: Vec<PeerAddress>,
     /// Node that the client tries first: the one that it used last, unless that one is busy.
     preferred: Arc<Mutex<Option<EndpointId>>>,
+    /// Time until which the first connection is tried again, because a node is known to run.
+    dial_until: Option<Instant>,
     /// Task that updates the addresses of the members. It ends with the last copy of this client.
     _refresh: Option<Arc<AbortOnDropHandle<()>>>,
 }
@@ -151,7 +153,7 @@ impl Client {
         for peer in &peers {
             transport.learn(peer);
         }
-        Ok(Self { transport, peers, preferred: Arc::default(), _refresh: None })
+        Ok(Self { transport, peers, preferred: Arc::default(), dial_until: None, _refresh: None })
     }
 
     /// Closes the connection, so that the node does not have to wait for a timeout.

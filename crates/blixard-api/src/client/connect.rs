@@ -19,6 +19,9 @@ use blixard_transport::{ConnectError, Connection, PeerAddress, Protocol};
 
 /// Time that a node has to respond before the client also tries the next one.
 const NEXT_NODE_AFTER: Duration = Duration::from_millis(250);
+/// Longest time for dialling again a node that is known to run. With the last dial, it is shorter than the timeout of a
+/// request.
+const DIAL_AGAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest time for retries while a node is busy with other commands.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shortest and longest wait between these retries.
@@ -45,6 +48,13 @@ async fn refresh(client: Client, every: Duration) {
 }
 
 impl Client {
+    /// Returns a client that dials again when its first connection gets no answer in time. For a node that has just
+    /// answered at its HTTP port: that node runs, and only its host or this one is overloaded.
+    #[must_use]
+    pub fn for_running_node(self) -> Self {
+        Self { dial_until: Some(Instant::now() + DIAL_AGAIN_TIMEOUT), ..self }
+    }
+
     /// Returns a client that knows the other members of the cluster as well, and uses them when a node does not
     /// respond. Updates the addresses of all members now, and from time to time as long as the returned client is kept.
     ///
@@ -108,9 +118,29 @@ impl Client {
         self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Connects to a node.
+    pub(super) async fn connect(&self) -> Result<Connection, ClientError> {
+        let may_dial_again = || self.preferred().is_none() && self.dial_until.is_some_and(|end| Instant::now() < end);
+        let mut first = None;
+        loop {
+            match self.dial_nodes().await {
+                Err(error @ ClientError::Unreachable(_)) => {
+                    // Later errors may only report the backoff.
+                    let error = first.take().unwrap_or(error);
+                    if !may_dial_again() {
+                        return Err(error);
+                    }
+                    first = Some(error);
+                }
+                connected => return connected,
+            }
+            tokio::time::sleep(super::RETRY_WAIT).await;
+        }
+    }
+
     /// Connects to the node that was used last, or to the first one that responds. Tries one more node after each
     /// `NEXT_NODE_AFTER` without a connection.
-    pub(super) async fn connect(&self) -> Result<Connection, ClientError> {
+    async fn dial_nodes(&self) -> Result<Connection, ClientError> {
         let before = *self.preferred();
         let mut waiting: VecDeque<EndpointId> = self.peers.iter().map(|peer| peer.endpoint).collect();
         if let Some(at) = waiting.iter().position(|peer| Some(*peer) == before) {
@@ -221,7 +251,7 @@ mod tests {
     }
 
     fn client(transport: Transport, peers: Vec<PeerAddress>) -> Client {
-        Client { transport, peers, preferred: Arc::default(), _refresh: None }
+        Client { transport, peers, preferred: Arc::default(), dial_until: None, _refresh: None }
     }
 
     /// Returns a handler that keeps connections open and answers nothing.
@@ -325,6 +355,27 @@ mod tests {
         reached.expect("the client waits for the silent node").unwrap();
         // The client is not closed, because that would wait for the silent node as well.
         working.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_is_known_to_run_is_dialled_again() {
+        let (transport, key) = (open().await, SecretKey::generate());
+        let (late, socket) = silent(key.id());
+        transport.learn(&late);
+        let hasty = client(transport.clone(), vec![late.clone()]);
+        let patient = client(transport.clone(), vec![late.clone()]).for_running_node();
+        let start_late = async {
+            assert!(matches!(hasty.connect().await, Err(ClientError::Unreachable(_))));
+            drop(socket);
+            let node =
+                Transport::open(TransportConfig { key, bind: late.addresses, uses_relays: false }).await.unwrap();
+            node.access().set_clients([(transport.id(), ClientRole::Admin)]);
+            node.serve(vec![(Protocol::Api, mute())]);
+            node
+        };
+        let (connected, node) = tokio::join!(biased; patient.connect(), start_late);
+        connected.unwrap();
+        node.close().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

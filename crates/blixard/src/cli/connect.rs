@@ -141,7 +141,11 @@ impl NodeAddress {
 async fn ask_chosen<T>(choice: &Choice, act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let user = UserState::locate()?;
     let peers = if choice.nodes.is_empty() { local_nodes(&user).await? } else { resolve(choice, &user).await? };
-    let client = Client::open(user.client_key()?, peers).await.context("open an endpoint")?;
+    let mut client = Client::open(user.client_key()?, peers).await.context("open an endpoint")?;
+    // Nodes of this host, and those named by HOST:PORT, have just answered at their HTTP port.
+    if choice.nodes.iter().all(|node| matches!(node.parse(), Ok(Target::HostPort(_)))) {
+        client = client.for_running_node();
+    }
     let result = act(&client).await;
     // After the time limit, the node notices by itself that the client has left.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await;

@@ -133,14 +133,19 @@ fn a_hundred_commands_wait_for_their_vms_at_the_same_time() {
         let mut command = cluster.env.command(&["vm", "create", &name, "--image", "disk", "--node", "2"]);
         command.args(["--addr", cluster.address(1)]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     };
-    let commands: Vec<Child> = (0..100).map(create).collect();
-    eventually("all vms", || (cluster.ask(1, &["vm", "list"])?.as_array()?.len() == 100).then_some(()));
+    let mut commands: Vec<Child> = (0..100).map(create).collect();
+    let has_ended = |command: &mut Child| command.try_wait().unwrap().is_some();
+    eventually("all vms", || {
+        (commands.iter_mut().any(has_ended) || cluster.ask(1, &["vm", "list"])?.as_array()?.len() == 100).then_some(())
+    });
+    let mut errors = Vec::new();
     for mut command in commands {
-        let is_waiting = command.try_wait().unwrap().is_none();
+        let is_waiting = !has_ended(&mut command);
         command.kill().unwrap();
         let output = command.wait_with_output().unwrap();
-        assert!(is_waiting, "{}", String::from_utf8_lossy(&output.stderr));
+        errors.extend((!is_waiting).then(|| String::from_utf8_lossy(&output.stderr).into_owned()));
     }
+    assert!(errors.is_empty(), "{errors:#?}");
 }
 
 #[test]
