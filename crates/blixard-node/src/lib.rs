@@ -10,7 +10,6 @@ mod catalogs;
 pub mod config;
 #[doc(hidden)]
 pub mod decoders;
-mod departure;
 pub mod doctor;
 mod documents;
 mod http;

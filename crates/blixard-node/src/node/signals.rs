@@ -5,7 +5,7 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::Ended;
-use crate::departure::Departure;
+use crate::api::server::Departure;
 use crate::http::Stage;
 use blixard_runtime::secret::without_tickets;
 

@@ -10,6 +10,7 @@ mod clocks;
 mod cluster;
 mod compare;
 mod console;
+mod departure;
 mod doctor;
 mod documents;
 mod events;
@@ -52,7 +53,6 @@ use tracing::{Instrument, info_span};
 
 use crate::agent::Agent;
 use crate::catalogs::Catalogs;
-use crate::departure::Departure;
 use crate::documents::Documents;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
@@ -68,6 +68,7 @@ use blixard_transport::http::{self as transport_http, Caller, Requests};
 use blixard_transport::{Handler, PeerAddress, Transport};
 use body::Body;
 use console::Consoles;
+pub(crate) use departure::Departure;
 pub(crate) use doctor::HostChecks;
 use images::Upload;
 
