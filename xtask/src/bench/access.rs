@@ -38,6 +38,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         copy_plain.add(FILE_MIB as f64 / seconds(plain("scp").arg(&file).arg("debian@127.0.0.1:/tmp/plain"))?);
         list.add(1000.0 * seconds(&mut cluster.command_to(1, &["vm", "list"]))?);
     }
+    process::output(&mut cluster.command_to(1, &["vm", "delete", "debian"]))?;
     cluster.shut_down()?;
     let goals = [
         Goal::at_least("`vm cp` compared with scp", copy_own.ratio(&copy_plain), 1.0),
