@@ -16,6 +16,8 @@ impl Agent {
     /// Fails when the request cannot be saved.
     pub(crate) async fn request(&self, image: ImageId, deadline: Option<UnixMs>) -> anyhow::Result<()> {
         self.inner.transfers.request(image, deadline).await?;
+        // The operator may list or pause the transfer as soon as this returns.
+        self.fetch(image, Priority::Operator).await;
         self.inner.wake.notify_one();
         Ok(())
     }

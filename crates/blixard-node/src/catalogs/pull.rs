@@ -159,11 +159,15 @@ impl Catalogs {
             if pulls.len() >= PULLS_MAX {
                 return Err(PullError::TooMany);
             }
-            pulls.insert(id, pull);
+            pulls.insert(id, pull.clone());
             Ok(())
         };
         self.inner.pulls.try_change(add, |_| ()).await?;
         self.guard_pulls();
+        // The client may list or pause the transfer as soon as it has the answer.
+        if let Err(error) = self.queue_first(id, &pull).await {
+            tracing::debug!(image = %id.short(), error = format!("{error:#}"), "a pull cannot begin; retrying");
+        }
         self.inner.wake.notify_one();
         Ok((id, PullState::Running(None)))
     }
@@ -240,7 +244,7 @@ impl Catalogs {
     }
 
     async fn check_pull(&self, id: ImageId, pull: &Pull) -> anyhow::Result<PullProgress> {
-        let CatalogServices { raft, images, transfers, .. } = &self.inner.services;
+        let CatalogServices { raft, images, .. } = &self.inner.services;
         if raft.read(|state| state.images.contains_key(&id)) {
             return Ok(PullProgress::Added);
         }
@@ -250,8 +254,8 @@ impl Catalogs {
         if images.is_complete(&pull.manifest).await {
             return self.add(id, pull).await;
         }
-        let holders = match self.published_in(&pull.catalog, &pull.published).await {
-            Ok(published) if published.manifest == pull.manifest => self.holders_of(&pull.catalog).await?,
+        match self.published_in(&pull.catalog, &pull.published).await {
+            Ok(published) if published.manifest == pull.manifest => self.queue(id, pull).await?,
             Err(PullError::NotFollowed(_)) => {
                 return Ok(PullProgress::Failed(format!("this cluster no longer follows catalog {}", pull.catalog)));
             }
@@ -259,9 +263,25 @@ impl Catalogs {
                 return Ok(PullProgress::Failed("its cluster no longer publishes it".to_owned()));
             }
             Err(error) => return Err(error.into()),
-        };
-        transfers.want(id, pull.manifest.clone(), holders, Priority::Operator);
+        }
         Ok(PullProgress::Running)
+    }
+
+    /// Registers the image of a new pull, and queues its transfer.
+    async fn queue_first(&self, id: ImageId, pull: &Pull) -> anyhow::Result<()> {
+        self.inner.services.images.keep(id, &pull.manifest).await?;
+        self.queue(id, pull).await
+    }
+
+    /// Queues the transfer of a pull or updates its sources, unless the pull has been cancelled meanwhile.
+    async fn queue(&self, id: ImageId, pull: &Pull) -> anyhow::Result<()> {
+        let holders = self.holders_of(&pull.catalog).await?;
+        // `end` records the failure before it removes the transfer, so it removes every transfer that is queued here.
+        let failures = self.failures();
+        if !failures.contains_key(&id) && self.inner.pulls.read().contains_key(&id) {
+            self.inner.services.transfers.want(id, pull.manifest.clone(), holders, Priority::Operator);
+        }
+        Ok(())
     }
 
     /// Adds a complete image to the cluster, if it is usable.

@@ -137,7 +137,14 @@ async fn a_pull_survives_restarts_and_can_be_cancelled() {
     client.order_transfer(&tiny.name, None, TransferOrder::Cancel).await.unwrap();
     let (kind, message) = fault(client.pull_image(&upstream(), &tiny.name, &again).await);
     assert!(kind == FaultKind::Conflict && message.contains("cancelled"), "{message}");
-    until("the queue to be empty", async || client.transfers().await.unwrap().remove(0).transfers.is_empty()).await;
+    // Each order holds when it is answered, so the next one may follow at once.
+    for _ in 0..20 {
+        assert_eq!(client.transfers().await.unwrap().remove(0).transfers, []);
+        pull(&client, "tiny", &PullImage { name: None, again: false }).await;
+        for order in [TransferOrder::Pause, TransferOrder::Resume, TransferOrder::Cancel] {
+            client.order_transfer(&tiny.name, None, order).await.unwrap();
+        }
+    }
     pull(&client, "tiny", &PullImage { name: None, again: false }).await;
 
     // Both nodes restart.

@@ -93,6 +93,10 @@ async fn a_requested_transfer_can_be_paused_resumed_and_cancelled_across_restart
     assert_eq!(fault(client.order_transfer(&nothing, second, TransferOrder::Fetch).await).0, FaultKind::NotFound);
 
     slow(&client, 2, true).await;
+    // Each order holds when it is answered, so the next one may follow at once.
+    for next in [TransferOrder::Fetch, TransferOrder::Pause, TransferOrder::Cancel].repeat(20) {
+        order(next).await.unwrap();
+    }
     assert_eq!(order(TransferOrder::Fetch).await.unwrap(), NodeId(2));
     until("some content to arrive", async || {
         transfer_of(&client, 2).await.is_some_and(|it| it.state == QueuedState::Running && it.sources == 1)
