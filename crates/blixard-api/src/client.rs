@@ -8,6 +8,7 @@ mod connect;
 mod console;
 mod documents;
 mod guests;
+mod monitoring;
 mod reach;
 mod recovery;
 mod relays;

@@ -2,6 +2,7 @@
 //! configuration file, which overrides the defaults.
 
 mod cache;
+mod logs;
 mod relay;
 mod shown;
 mod text;
@@ -23,6 +24,7 @@ pub use blixard_runtime::secret::Redacted;
 use blixard_runtime::secret::without_tickets;
 use blixard_runtime::text::decode_text;
 pub use cache::{CacheConfig, CacheMax};
+pub use logs::LogsConfig;
 pub use relay::{RelayConfig, RelayMode};
 use text::{Kind, expand_home, parse};
 
@@ -151,6 +153,9 @@ pub struct NodeConfig {
     /// Limits on the images of the node.
     #[serde(default)]
     pub cache: CacheConfig,
+    /// Stored log of the node.
+    #[serde(default)]
+    pub logs: LogsConfig,
     /// Export of traces.
     #[serde(default)]
     pub tracing: TracingConfig,
@@ -222,6 +227,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     // hung task.
     ("lazy.patience_s", Kind::Number, "120"),
     ("cache.max", Kind::Text, "'50%'"),
+    ("logs.max_mib", Kind::Number, "128"),
     ("tracing.otlp_endpoint", Kind::Text, ""),
 ];
 
@@ -368,6 +374,7 @@ impl NodeConfig {
             bail!("id must be at least 1");
         }
         self.relay.check()?;
+        self.logs.check()?;
         if raft.heartbeat_ms == 0
             || raft.election_min_ms < 2 * raft.heartbeat_ms
             || raft.election_max_ms <= raft.election_min_ms
@@ -439,6 +446,7 @@ mod tests {
         assert_eq!(config.transfers, TransfersConfig::default());
         assert_eq!(config.lazy, LazyConfig::default());
         assert_eq!(config.cache, CacheConfig::default());
+        assert_eq!(config.logs, LogsConfig::default());
         assert_eq!(config.relay, RelayConfig::default());
     }
 

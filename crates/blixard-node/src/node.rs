@@ -33,6 +33,7 @@ use crate::api::join::JoinRefusal;
 use crate::api::server::HostChecks;
 use crate::config::{HypervisorKind, NodeConfig};
 use crate::http::{self, Stage};
+use crate::logs::Logs;
 use crate::transfers::Transfers;
 use blixard_api::user::UserState;
 use blixard_runtime::damage::Damage;
@@ -50,6 +51,9 @@ use signals::Signals;
 use tasks::Tasks;
 use upkeep::ThisNode;
 
+/// Folder of the driver, and that of the stored log.
+const VMS_DIR: &str = "vms";
+const LOGS_DIR: &str = "logs";
 /// Maximum time for which a starting node waits for a leader before it reports that it is ready.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -101,6 +105,7 @@ pub struct Node {
     signals: Signals,
     registry: PathBuf,
     cluster: ClusterId,
+    logs: Logs,
     // The last field is dropped last, so that the lock is held until everything else is dropped.
     data: Arc<DataDir>,
 }
@@ -130,9 +135,11 @@ impl Node {
         }
         let key = load_or_create_key(&key_path)?;
         let claim = Claim::take(key.id())?;
+        let logs = Logs::open(&data.join(LOGS_DIR), config.logs.max_mib << 20)?;
+        logs.capture();
         // On the heap, because these futures are large, and callers put them into their own.
         let core = Box::pin(CoreServices::open(&config, &data, key, is_in_use)).await?;
-        let starting = Self::start_with(core.clone(), config, data, claim, user, ticket);
+        let starting = Self::start_with(core.clone(), config, data, logs, claim, user, ticket);
         match Box::pin(starting).await {
             Ok(node) => Ok(node),
             Err(error) => {
@@ -147,6 +154,7 @@ impl Node {
         core: CoreServices,
         config: NodeConfig,
         data: Arc<DataDir>,
+        logs: Logs,
         claim: Claim,
         user: UserState,
         ticket: Option<Ticket>,
@@ -156,7 +164,7 @@ impl Node {
         tasks.keep("claim", &Arc::new(claim), |_| std::future::pending());
         let http_listener = http::listen(config.bind).await?;
         relays::start_own(&config, &core.transport, &mut tasks).await?;
-        let services = Services::open(config, data, core).await?;
+        let services = Services::open(config, data, core, logs).await?;
         services.start_tasks(&mut tasks, http_listener);
         services.accept_connections();
 
@@ -168,8 +176,8 @@ impl Node {
         if let Some(limit) = sd_notify::watchdog_enabled() {
             tasks.keep("watchdog", &services.core.metrics, move |metrics| watchdog::feed(metrics, limit));
         }
-        let Services { core, transfers, signals, data, .. } = services;
-        Ok(Self { tasks, core, transfers, signals, registry, cluster: me.cluster, data })
+        let Services { core, transfers, signals, logs, data, .. } = services;
+        Ok(Self { tasks, core, transfers, signals, registry, cluster: me.cluster, logs, data })
     }
 
     /// Returns the path of the registry file, by which tools on this host find the node.
@@ -191,7 +199,7 @@ impl Node {
     /// returns, the next process can use the port and the files.
     pub async fn shutdown(self) {
         tracing::info!("stopping");
-        let Self { mut tasks, core, transfers, data, .. } = self;
+        let Self { mut tasks, core, transfers, logs, data, .. } = self;
         // The process that recovers its cluster keeps running, and systemd would end it after this message.
         if core.raft.pending_rewrite().is_none() {
             // Without systemd this call does nothing.
@@ -208,6 +216,7 @@ impl Node {
         }
         core.close().await;
         tracing::info!(data_dir = %data.path().display(), "stopped");
+        logs.close();
     }
 }
 
@@ -283,7 +292,7 @@ fn host_checks(config: &NodeConfig) -> anyhow::Result<HostChecks> {
 }
 
 fn driver(config: &NodeConfig, data: &DataDir) -> anyhow::Result<Arc<dyn Driver>> {
-    let root = data.join("vms");
+    let root = data.join(VMS_DIR);
     Ok(match config.hypervisor {
         HypervisorKind::Qemu => {
             let mut options = QemuOptions::default();

@@ -15,7 +15,9 @@ const MODULES: &[(&str, &[&str])] = &[
     ("agent", &["transfers", "lazy"]),
     ("catalogs", &["documents", "transfers", "agent"]),
     ("doctor", &[]),
-    ("api", &["documents", "transfers", "shares", "agent", "catalogs", "doctor"]),
+    ("history", &[]),
+    ("logs", &[]),
+    ("api", &["documents", "transfers", "shares", "agent", "catalogs", "doctor", "history", "logs"]),
     ("http", &["api"]),
     ("config", &[]),
     // Decoders of bytes from outside, for tests.

@@ -49,7 +49,7 @@ async fn refresh(client: Client, every: Duration) {
 
 impl Client {
     /// Returns a client that dials again when its first connection gets no answer in time. For a node that has just
-    /// answered at its HTTP port: that node runs, and only its host or this one is overloaded.
+    /// answered at its HTTP port: that node runs, so a host is overloaded, or UDP is blocked.
     #[must_use]
     pub fn for_running_node(self) -> Self {
         Self { dial_until: Some(Instant::now() + DIAL_AGAIN_TIMEOUT), ..self }

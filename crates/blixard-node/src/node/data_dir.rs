@@ -16,6 +16,8 @@
 //! documents/                  replicated documents
 //! vms/                        one folder per vm
 //! lazy/                       disks that are served while their images are transferred
+//! logs/                       log lines of the node and its guests
+//! history/                    figures of the last two days
 //! lock                        lock of the running process
 //! ```
 

@@ -19,14 +19,16 @@ use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, keep_access, keep_contact, keep_document_peers,
     keep_membership,
 };
-use super::{driver, host_checks};
+use super::{VMS_DIR, driver, host_checks};
 use crate::agent::{Agent, AgentServices};
 use crate::api::join;
 use crate::api::server::{ApiServices, Server};
 use crate::catalogs::{CatalogServices, Catalogs};
 use crate::config::NodeConfig;
+use crate::history::{History, Measured};
 use crate::http;
 use crate::lazy::LazyDisks;
+use crate::logs::Logs;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use blixard_blobs::Direction;
@@ -34,6 +36,8 @@ use blixard_transport::Protocol;
 
 /// Folder for the disks that are served to hypervisors while their images are transferred.
 const LAZY_DIR: &str = "lazy";
+/// Folder for the figures of the last two days.
+const HISTORY_DIR: &str = "history";
 /// File with the operators' settings of transfers.
 const TRANSFERS_FILE: &str = "transfers.json";
 /// File with the list of files and folders that this node shares.
@@ -52,13 +56,20 @@ pub(super) struct Services {
     driver: Arc<dyn Driver>,
     agent: Agent,
     catalogs: Catalogs,
+    history: History,
+    pub(super) logs: Logs,
     server: Server,
     pub(super) signals: Signals,
 }
 
 impl Services {
     /// Opens the services that build on the core services.
-    pub(super) async fn open(config: NodeConfig, data: Arc<DataDir>, core: CoreServices) -> anyhow::Result<Self> {
+    pub(super) async fn open(
+        config: NodeConfig,
+        data: Arc<DataDir>,
+        core: CoreServices,
+        logs: Logs,
+    ) -> anyhow::Result<Self> {
         let CoreServices { transport, raft, images, documents, metrics, .. } = core.clone();
         let running_max = config.transfers.running_max;
         let transfers = Transfers::open(&data.join(TRANSFERS_FILE), running_max, images.clone(), metrics.clone())?;
@@ -79,7 +90,7 @@ impl Services {
             shares_images: config.shares_images(),
         };
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
-        let signals = Signals::new();
+        let (signals, history) = (Signals::new(), History::new(&data.join(HISTORY_DIR)));
         let server = Server::new(ApiServices {
             me: config.id,
             raft,
@@ -91,11 +102,13 @@ impl Services {
             catalogs: catalogs.clone(),
             agent: agent.clone(),
             metrics,
+            history: history.clone(),
+            logs: logs.clone(),
             host_checks: host_checks(&config)?,
             departure: signals.departure.clone(),
         });
         let config = Arc::new(config);
-        Ok(Self { config, data, core, transfers, shares, driver, agent, catalogs, server, signals })
+        Ok(Self { config, data, core, transfers, shares, driver, agent, catalogs, history, logs, server, signals })
     }
 
     /// Starts the tasks that also run while the node is not a member yet. Their names are values of a metric's label.
@@ -134,6 +147,11 @@ impl Services {
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
+        tasks.keep("consoles", self, |s| s.logs.follow_consoles(s.config.id, s.core.raft, s.driver));
+        tasks.keep("history", self, |s| {
+            let CoreServices { raft, transport, .. } = s.core;
+            s.history.record(Measured { raft, transport, driver: s.driver, vms: s.data.join(VMS_DIR) })
+        });
     }
 
     /// Accepts connections of all protocols that this node serves.

@@ -118,10 +118,7 @@ fn numbers(events: &[EventView]) -> Vec<u64> {
 
 /// Formats the time of an event so that it sorts as text.
 fn time(event: &EventView) -> String {
-    /// Last second of the year 9999, the end of the format's range.
-    const LAST_MS: u64 = 253_402_300_799_000;
-    let at = std::time::UNIX_EPOCH + Duration::from_millis(event.at.0.min(LAST_MS));
-    humantime::format_rfc3339_seconds(at).to_string()
+    humantime::format_rfc3339_seconds(output::system_time(event.at)).to_string()
 }
 
 /// Formats the event, and names its cause if that is a client.

@@ -1,9 +1,9 @@
-//! The log of this process, on standard error.
+//! The log of this process, on standard error and in the data directory of its node.
 
 use std::io::{self, IsTerminal, Write};
 
 use blixard_node::trace::TARGET;
-use blixard_node::without_tickets;
+use blixard_node::{StoredLog, without_tickets};
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::Layer;
@@ -75,14 +75,14 @@ pub(super) fn start(default_filter: &str, format: LogFormat, traces: Option<&Tra
     let filter = filter.add_directive(off);
     let layer = fmt::layer().with_writer(|| WithoutTickets(io::stderr()));
     let layer = match format {
-        LogFormat::Json => layer.json().with_filter(filter).boxed(),
+        LogFormat::Json => layer.json().boxed(),
         LogFormat::Pretty => {
             let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-            let layer = layer.with_ansi(io::stderr().is_terminal() && !no_color).with_target(false);
-            layer.with_filter(filter).boxed()
+            layer.with_ansi(io::stderr().is_terminal() && !no_color).with_target(false).boxed()
         }
     };
-    let log = tracing_subscriber::registry().with(layer);
+    // Without a node in this process, the layer keeps only the first few lines.
+    let log = tracing_subscriber::registry().with(layer.and_then(StoredLog).with_filter(filter));
     match traces {
         Some(traces) => log.with(traces.layer()).init(),
         // A layer of `None` would still create all spans that the log filters out.

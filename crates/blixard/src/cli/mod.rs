@@ -23,6 +23,7 @@ mod files;
 mod image;
 mod level;
 mod log;
+mod logs;
 mod net;
 mod node;
 mod output;
@@ -160,6 +161,14 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard events --vm web -n 1000       all stored events of a vm
   blixard events -f --node 3 -o json    one JSON object per line")]
     Events(events::Events),
+    /// Show the logs of all nodes and their guests, merged by time. This works without a leader, too.
+    #[command(after_help = "Examples:
+  blixard logs                                   the last hour
+  blixard logs --since 2d --level warn
+  blixard logs -f --vm web                       its console, and what the nodes log about it
+  blixard logs --node 3 --grep 'no space' -o json
+  blixard logs export ./logs --since 7d")]
+    Logs(logs::Logs),
     /// Offer the control API to other programs.
     #[command(subcommand)]
     Api(api::Verb),
@@ -207,7 +216,7 @@ impl Verb {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
             Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
-            Self::Run(_) | Self::SshConfig => false,
+            Self::Run(_) | Self::SshConfig | Self::Logs(_) => false,
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -318,6 +327,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Peer(verb) => ask(&full_name, peer::run(node, verb)),
         Verb::Transfer(verb) => ask(&full_name, transfer::run(node, verb)),
         Verb::Vm(verb) => ask(&full_name, vm::run(node, verb)),
+        Verb::Logs(logs) => ask(&full_name, logs::run(node, logs)),
         Verb::Events(events) => ask(&full_name, events::run(node, events)),
     };
     done.map(|()| Exit::Success.into())

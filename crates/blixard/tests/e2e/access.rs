@@ -98,4 +98,17 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     let memory_kib: u64 =
         run_in_guest(&mut console, "memory", "awk '/MemTotal/ {print $2}' /proc/meminfo").parse().unwrap();
     assert!(memory_kib > 256 << 10, "{memory_kib} KiB");
+
+    // The node has measured the guest's process, and stored the lines of its console.
+    let ((runtime, client), name) = (cluster.client(1), "shop".parse().unwrap());
+    eventually("figures of the vm", || {
+        let samples = runtime.block_on(client.vm_history(&name, TIMEOUT * 10)).ok()?.samples;
+        samples.into_iter().find(|it| it.cpu_permille > 0 && it.memory_bytes > 32 << 20 && it.disk_bytes > 0)
+    });
+    runtime.block_on(client.close());
+    eventually("both boots in the log", || {
+        let lines = run("logs --vm shop --grep blixard-guest:").stdout;
+        (lines.contains("vm web | blixard-guest: ready") && lines.contains("vm shop | blixard-guest: ready"))
+            .then_some(())
+    });
 }

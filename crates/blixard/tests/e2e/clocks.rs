@@ -7,21 +7,21 @@ use crate::doctor::finding_about;
 use crate::program::eventually;
 
 /// Clock of a node that the test can set while the node runs.
-struct Clock {
+pub(crate) struct Clock {
     library: String,
     file: String,
 }
 
 impl Clock {
     /// Replaces the C library's wall clock by that of `libfaketime`. The monotonic clock is unchanged.
-    fn set(cluster: &Cluster, ahead: &str) -> Self {
+    pub(crate) fn set(cluster: &Cluster, ahead: &str) -> Self {
         let output = Command::new("faketime").args(["-f", "+0s", "env"]).output();
         let output = String::from_utf8(output.expect("faketime is installed by `cargo xtask setup`").stdout).unwrap();
         let library = output.lines().find_map(|line| line.strip_prefix("LD_PRELOAD=")).unwrap().to_owned();
         Self { library, file: cluster.env.write("clock", ahead) }
     }
 
-    fn environment(&self) -> [(&str, &str); 4] {
+    pub(crate) fn environment(&self) -> [(&str, &str); 4] {
         [
             ("LD_PRELOAD", &self.library),
             ("FAKETIME_TIMESTAMP_FILE", &self.file),

@@ -26,6 +26,7 @@ mod latency;
 mod lazy;
 mod lifecycle;
 mod local_discovery;
+mod logs;
 mod mobility;
 mod nat;
 mod network_settings;

@@ -18,7 +18,7 @@ const NOT_FOUND: i32 = 5;
 /// Time limit for the end of a command that lost its node. The command itself retries for 30 seconds.
 const GIVE_UP_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
 
-/// `vm logs -f web`, with its output in files.
+/// Command that follows a log, with its output in files.
 pub(crate) struct FollowedLog {
     child: Child,
     output: PathBuf,
@@ -26,16 +26,21 @@ pub(crate) struct FollowedLog {
 }
 
 impl FollowedLog {
+    /// Starts `vm logs -f web`.
     pub(crate) fn start(cluster: &Cluster, through: usize, more: &[&str]) -> Self {
+        Self::start_command(cluster, through, &[&["vm", "logs", "-f", "web"], more].concat())
+    }
+
+    pub(crate) fn start_command(cluster: &Cluster, through: usize, arguments: &[&str]) -> Self {
         let registry = cluster.registry(through);
         let (output, errors) = (cluster.env.path("followed"), cluster.env.path("errors"));
-        let verb = [&["vm", "logs", "-f", "web", "--addr", &registry], more].concat();
+        let verb = [arguments, &["--addr", &registry]].concat();
         let mut command = cluster.env.command(&verb);
         command.stdout(File::create(&output).unwrap()).stderr(File::create(&errors).unwrap());
         Self { child: command.spawn().unwrap(), output, errors }
     }
 
-    fn content(&self) -> String {
+    pub(crate) fn content(&self) -> String {
         fs::read_to_string(&self.output).unwrap()
     }
 
@@ -50,7 +55,7 @@ impl FollowedLog {
     }
 
     #[track_caller]
-    fn wait_for_error(&self, text: &str) {
+    pub(crate) fn wait_for_error(&self, text: &str) {
         let errors = || fs::read_to_string(&self.errors).unwrap();
         eventually_within(GIVE_UP_TIMEOUT, &format!("{text:?} on standard error"), || {
             errors().contains(text).then_some(())
@@ -70,7 +75,7 @@ impl Drop for FollowedLog {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            println!("errors of `vm logs -f`: {}", fs::read_to_string(&self.errors).unwrap_or_default());
+            println!("errors of the followed log: {}", fs::read_to_string(&self.errors).unwrap_or_default());
         }
     }
 }

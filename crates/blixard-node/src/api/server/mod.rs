@@ -21,6 +21,7 @@ mod handler;
 mod images;
 mod leadership;
 mod logs;
+mod monitoring;
 mod openapi;
 mod peer;
 mod peer_client;
@@ -54,6 +55,8 @@ use tracing::{Instrument, info_span};
 use crate::agent::Agent;
 use crate::catalogs::Catalogs;
 use crate::documents::Documents;
+use crate::history::History;
+use crate::logs::Logs;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use audit_queue::AuditQueue;
@@ -107,6 +110,8 @@ pub(crate) struct ApiServices {
     pub(crate) catalogs: Catalogs,
     pub(crate) agent: Agent,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) history: History,
+    pub(crate) logs: Logs,
     pub(crate) host_checks: HostChecks,
     pub(crate) departure: Departure,
 }

@@ -27,14 +27,15 @@ use super::handler::BoxedHandler;
 use super::openapi::{Answer, Document, bytes, json, lines, stream};
 use super::{
     Server, audit, cache, catalogs, clients, cluster, compare, console, doctor, documents, events, guests, images,
-    leadership, logs, peer, peers, queue, rate_limits, reach, recovery, relays, shares, tokens, vms,
+    leadership, logs, monitoring, peer, peers, queue, rate_limits, reach, recovery, relays, shares, tokens, vms,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
     AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare,
     CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, Fault, FaultKind,
-    ImageView, LevelView, LimitsView, LoginView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView,
-    PingView, PullView, RecoveryView, RelayedView, TokenView, VerificationView, VmView,
+    HistoryView, ImageView, LevelView, LimitsView, LogPage, LoginView, NodeCacheView, NodeSharesView,
+    NodeTransfersView, PathsView, PeerView, PingView, PullView, RecoveryView, RelayedView, TokenView, VerificationView,
+    VmView,
 };
 use blixard_transport::http::Caller;
 
@@ -156,6 +157,17 @@ fn table() -> Vec<Route> {
             .about(Node, "/net"),
         route(Operator, Method::GET, "/v1/doctor", doctor::doctor, "Check a node for problems.", json::<Checkup>)
             .about(Node, "/doctor"),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/history",
+            monitoring::node_history,
+            "Show a node's figures over time.",
+            json::<HistoryView>,
+        )
+        .about(Node, "/history"),
+        route(Operator, Method::GET, "/v1/logs", monitoring::log, "Search a node's log.", json::<LogPage>)
+            .about(Node, "/logs"),
         route(
             Viewer,
             Method::GET,
@@ -495,6 +507,15 @@ fn table() -> Vec<Route> {
             bytes,
         )
         .about(Vm, "/vms/{id}/logs"),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms/{name}/history",
+            monitoring::vm_history,
+            "Show a vm's figures over time.",
+            json::<HistoryView>,
+        )
+        .about(Vm, "/vms/{id}/history"),
         route(Operator, Method::GET, "/v1/vms/{name}/console", console::show, "Open the serial console.", stream)
             .about(Vm, "/vms/{id}/console"),
         route(Operator, Method::POST, "/v1/vms/{name}/change", vms::alter, "Change a vm.", json::<VmView>),

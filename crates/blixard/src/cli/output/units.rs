@@ -21,8 +21,19 @@ pub(in crate::cli) fn span(ms: u64) -> String {
 
 /// Returns the current time, to compute ages.
 pub(in crate::cli) fn now() -> UnixMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    unix_ms(SystemTime::now())
+}
+
+/// Converts a time. One before 1970 becomes 0.
+pub(in crate::cli) fn unix_ms(time: SystemTime) -> UnixMs {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     UnixMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Converts a time to one that RFC 3339 can show, which ends with the year 9999.
+pub(in crate::cli) fn system_time(time: UnixMs) -> SystemTime {
+    const LAST_MS: u64 = 253_402_300_799_000;
+    UNIX_EPOCH + Duration::from_millis(time.0.min(LAST_MS))
 }
 
 /// Formats the time since `then`. Returns `0s` for a time in the future, as the cluster's clock may be ahead of this

@@ -89,6 +89,11 @@ async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
     }
 }
 
+/// Returns a line of a console without its control sequences, and with blanks for tabs and carriage returns.
+pub(in crate::cli) fn plain_text(line: &str) -> String {
+    String::from_utf8_lossy(&LogFilter::without_colours().pass(line.replace(['\t', '\r'], " ").as_bytes())).into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,6 +28,7 @@ use super::output::{self, Output};
 use crate::failure::{Exit, exit_of};
 pub(super) use arguments::Verb;
 use arguments::Waiting;
+pub(super) use logs::plain_text;
 use wait::{Goal, Limit, Wait};
 
 /// Runs `blixard vm`.

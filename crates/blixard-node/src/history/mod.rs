@@ -1,0 +1,231 @@
+//! Key figures of this node and its vms: measures them at intervals, and keeps two days of them on disk.
+//!
+//! The folder has the file `node`, and one file for each vm that is named by its id. The figures serve only graphs, so
+//! a failure to store them is logged once and leaves a gap.
+
+mod kernel;
+mod ring;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blixard_api::{HistoryView, SampleView};
+use blixard_consensus::Raft;
+use blixard_core::{UnixMs, VmId};
+use blixard_hypervisor::{Driver, ObservedVm, VmState};
+use blixard_runtime::{clock, tasks};
+use blixard_transport::Transport;
+
+use kernel::HostTicks;
+use ring::{KEPT_S, STEP_S};
+
+const NODE_FILE: &str = "node";
+/// Time from the start of a node to its first sample.
+const FIRST_WAIT: Duration = Duration::from_secs(1);
+/// Most samples of an answer. A graph shows no more.
+const SAMPLES_MAX: u32 = 360;
+
+/// Stored figures. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct History {
+    folder: Arc<Path>,
+}
+
+/// What the figures are measured on.
+#[derive(Clone)]
+pub(crate) struct Measured {
+    pub(crate) raft: Raft,
+    pub(crate) transport: Transport,
+    pub(crate) driver: Arc<dyn Driver>,
+    /// Root folder of the driver, with one folder for each vm.
+    pub(crate) vms: PathBuf,
+}
+
+/// Counters at one moment. A sample has the rates between two such moments.
+struct Counters {
+    at: Instant,
+    host: HostTicks,
+    sent_bytes: u64,
+    received_bytes: u64,
+    /// Processor time of each hypervisor, by process id and start time.
+    cpu_ms: BTreeMap<(u32, u64), u64>,
+}
+
+impl History {
+    pub(crate) fn new(folder: &Path) -> Self {
+        Self { folder: folder.into() }
+    }
+
+    /// Returns the figures of a vm over the last seconds, or without a vm those of the node.
+    pub(crate) async fn read(&self, vm: Option<VmId>, span_s: u32) -> io::Result<HistoryView> {
+        let path = self.folder.join(vm.map_or_else(|| NODE_FILE.to_owned(), |vm| vm.to_string()));
+        let (now, span_s) = (clock::now(), span_s.clamp(STEP_S, KEPT_S));
+        let from = UnixMs(now.0.saturating_sub(u64::from(span_s) * 1000));
+        let samples = tasks::blocking(move || ring::read(&path, from, now)).await??;
+        let step_s = span_s.div_ceil(SAMPLES_MAX).next_multiple_of(STEP_S);
+        Ok(HistoryView { step_s, now, samples: averages(&samples, step_s) })
+    }
+
+    /// Measures and stores the figures. Never returns.
+    pub(crate) async fn record(self, measured: Measured) {
+        let (mut earlier, mut is_failing) = (None, false);
+        loop {
+            let (history, measured, is_first) = (self.clone(), measured.clone(), earlier.is_none());
+            let step = tasks::blocking(move || history.step(&measured, earlier.as_ref()));
+            let Ok((counters, stored)) = step.await else { return };
+            if let (Err(error), false) = (&stored, is_failing) {
+                tracing::warn!(%error, "failed to store the figures of this node; its graphs will have a gap");
+            }
+            (earlier, is_failing) = (Some(counters), stored.is_err());
+            tokio::time::sleep(if is_first { FIRST_WAIT } else { until_next_step(clock::now()) }).await;
+        }
+    }
+
+    /// Reads the counters, and stores the samples since the earlier ones.
+    fn step(&self, measured: &Measured, earlier: Option<&Counters>) -> (Counters, io::Result<()>) {
+        let (traffic, at) = (measured.transport.traffic(), clock::now());
+        let mut now = Counters {
+            at: Instant::now(),
+            host: kernel::host_ticks().unwrap_or_default(),
+            sent_bytes: traffic.sent_bytes.values().sum(),
+            received_bytes: traffic.received_bytes.values().sum(),
+            cpu_ms: BTreeMap::new(),
+        };
+        let vms = measured.driver.list();
+        let mut samples = Vec::new();
+        for vm in vms.iter().flatten() {
+            let sample = vm_sample(measured, vm, at, earlier, &mut now);
+            samples.extend(sample.map(|sample| (vm.vm.as_str(), sample)));
+        }
+        samples.extend(earlier.map(|earlier| (NODE_FILE, node_sample(&measured.vms, at, earlier, &now))));
+        let store = || {
+            std::fs::create_dir_all(&self.folder)?;
+            if let Ok(vms) = &vms {
+                self.remove_others(vms)?;
+            }
+            samples.iter().try_for_each(|(name, sample)| ring::write(&self.folder.join(name), sample))
+        };
+        (now, store())
+    }
+
+    /// Removes the files of vms that are no longer on this host.
+    fn remove_others(&self, vms: &[ObservedVm]) -> io::Result<()> {
+        for entry in std::fs::read_dir(&self.folder)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            // A driver lists its vms in the order of their ids.
+            if name.parse::<VmId>().is_ok() && vms.binary_search_by(|vm| vm.vm.cmp(&name)).is_err() {
+                std::fs::remove_file(self.folder.join(name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the wait until the middle of the next step. A timer that is a little early or late still meets that step.
+fn until_next_step(now: UnixMs) -> Duration {
+    let step_ms = u64::from(STEP_S) * 1000;
+    Duration::from_millis(step_ms - now.0 % step_ms + step_ms / 2)
+}
+
+fn elapsed_ms(earlier: &Counters, now: &Counters) -> u64 {
+    u64::try_from(now.at.duration_since(earlier.at).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns `part` in thousandths of `whole`, which is also an amount per second if `whole` is in milliseconds.
+fn per_thousand(part: u64, whole: u64) -> u64 {
+    part.saturating_mul(1000) / whole.max(1)
+}
+
+fn node_sample(folder: &Path, at: UnixMs, earlier: &Counters, now: &Counters) -> SampleView {
+    let rate = |before, after: u64| Some(per_thousand(after.saturating_sub(before), elapsed_ms(earlier, now)));
+    let (busy, all) = (now.host.busy.saturating_sub(earlier.host.busy), now.host.all.saturating_sub(earlier.host.all));
+    SampleView {
+        at,
+        cpu_permille: per_thousand(busy, all).min(1000),
+        memory_bytes: kernel::host_memory_bytes().unwrap_or(0),
+        disk_bytes: kernel::file_system_bytes(folder).unwrap_or(0),
+        sent_bytes_per_s: rate(earlier.sent_bytes, now.sent_bytes),
+        received_bytes_per_s: rate(earlier.received_bytes, now.received_bytes),
+    }
+}
+
+/// Adds the counter of a running vm to `now`, and returns its sample.
+fn vm_sample(
+    measured: &Measured,
+    vm: &ObservedVm,
+    at: UnixMs,
+    earlier: Option<&Counters>,
+    now: &mut Counters,
+) -> Option<SampleView> {
+    let VmState::Running(running) = &vm.state else { return None };
+    // The fake driver has no processes.
+    let used = if running.pid == 0 { kernel::ProcessUse::default() } else { kernel::process_use(running.pid)? };
+    let process = (running.pid, running.since_ms);
+    now.cpu_ms.insert(process, used.cpu_ms);
+    let earlier = earlier?;
+    let (cpu_ms, span_ms) = match earlier.cpu_ms.get(&process) {
+        Some(before) => (used.cpu_ms.saturating_sub(*before), elapsed_ms(earlier, now)),
+        None => (used.cpu_ms, at.0.saturating_sub(running.since_ms)),
+    };
+    let id: VmId = vm.vm.parse().ok()?;
+    let vcpus = measured.raft.read(|state| state.vms.get(&id).map(|vm| u64::from(vm.spec.vcpus)))?;
+    Some(SampleView {
+        at,
+        // The hypervisor's own threads add to those of the guest's processors.
+        cpu_permille: per_thousand(cpu_ms, span_ms.saturating_mul(vcpus)).min(1000),
+        memory_bytes: used.resident_bytes,
+        disk_bytes: kernel::folder_bytes(&measured.vms.join(&vm.vm)).unwrap_or(0),
+        sent_bytes_per_s: None,
+        received_bytes_per_s: None,
+    })
+}
+
+/// Returns one sample for each step that has any.
+fn averages(samples: &[SampleView], step_s: u32) -> Vec<SampleView> {
+    let step = |sample: &SampleView| sample.at.0 / 1000 / u64::from(step_s);
+    let average = |group: &[SampleView]| {
+        let mean = |figure: fn(&SampleView) -> Option<u64>| {
+            let sum = group.iter().try_fold(0u64, |sum, sample| Some(sum.saturating_add(figure(sample)?)));
+            sum.map(|sum| sum / group.len() as u64)
+        };
+        Some(SampleView {
+            at: group.last()?.at,
+            cpu_permille: mean(|sample| Some(sample.cpu_permille))?,
+            memory_bytes: mean(|sample| Some(sample.memory_bytes))?,
+            disk_bytes: mean(|sample| Some(sample.disk_bytes))?,
+            sent_bytes_per_s: mean(|sample| sample.sent_bytes_per_s),
+            received_bytes_per_s: mean(|sample| sample.received_bytes_per_s),
+        })
+    };
+    samples.chunk_by(|one, other| step(one) == step(other)).filter_map(average).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_one_step_are_averaged_and_gaps_stay() {
+        let sample = |second: u64, value| SampleView {
+            at: UnixMs(second * 1000),
+            cpu_permille: value,
+            memory_bytes: 2 * value,
+            disk_bytes: 3 * value,
+            sent_bytes_per_s: Some(4 * value),
+            received_bytes_per_s: None,
+        };
+        let samples = [sample(15, 100), sample(45, 300), sample(195, 50)];
+        assert_eq!(averages(&samples, 60), [sample(45, 200), sample(195, 50)]);
+        assert_eq!(averages(&samples, 30), samples);
+    }
+
+    #[test]
+    fn each_step_gets_one_sample() {
+        for (now, wait_ms) in [(0, 45_000), (14_990, 30_010), (15_010, 29_990), (29_999, 15_001)] {
+            assert_eq!(until_next_step(UnixMs(now)), Duration::from_millis(wait_ms));
+        }
+    }
+}

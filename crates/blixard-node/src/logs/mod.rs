@@ -1,0 +1,115 @@
+//! Stored log of this node and of its guests' consoles, which clients search and follow.
+//!
+//! ```text
+//! node/            lines of this process, from `capture.rs`
+//! guests/          lines of consoles, from `consoles.rs`; apart, so that guests cannot displace the node's lines
+//! consoles.json    how far each console has been read
+//! ```
+//!
+//! One thread numbers all lines and writes them (`writer.rs`). A client continues after the last number that it has
+//! seen, so it misses no stored line when it loses the connection.
+
+mod capture;
+mod consoles;
+mod search;
+mod segments;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::Context;
+use blixard_api::{LogLine, LogPage};
+use blixard_core::NodeId;
+use blixard_runtime::{clock, tasks};
+use tokio::sync::watch;
+
+pub use capture::StoredLog;
+pub(crate) use search::Filter;
+use segments::Appender;
+use writer::{Queue, Writer};
+
+const NODE_FOLDER: &str = "node";
+const GUESTS_FOLDER: &str = "guests";
+/// Field of a line with the id or the name of the vm that it concerns.
+const VM_FIELD: &str = "vm";
+/// Longest wait for a matching line. A member that forwards the request waits twice as long.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Open log. Cheap to clone. It is [closed](Self::close) when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub(crate) struct Logs {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    folder: PathBuf,
+    queue: Arc<Queue>,
+    newest: watch::Receiver<u64>,
+    writer: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Inner {
+    fn close(&self) {
+        self.queue.close();
+        let writer = self.writer.lock().expect("no holder of this lock panics").take();
+        let _ = writer.map(JoinHandle::join);
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl Logs {
+    /// Opens the log in a folder. The lines of the node and those of its guests each take at most half of `bytes_max`.
+    pub(crate) fn open(folder: &Path, bytes_max: u64) -> anyhow::Result<Self> {
+        // A full disk must not keep the node from starting: the writer tries again for each line.
+        let _ = std::fs::DirBuilder::new().mode(0o700).create(folder);
+        let (node, guests) = (folder.join(NODE_FOLDER), folder.join(GUESTS_FOLDER));
+        let newest = || Ok::<_, io::Error>(segments::newest(&node)?.max(segments::newest(&guests)?));
+        let (sender, newest) = watch::channel(newest().with_context(|| format!("read {}", folder.display()))?);
+        let (node, guests) = (Appender::new(node, bytes_max / 2), Appender::new(guests, bytes_max / 2));
+        let (writer, queue) = (Writer { node, guests, newest: sender }, Arc::<Queue>::default());
+        let lines = queue.clone();
+        let writer = std::thread::Builder::new().name("logs".into()).spawn(move || writer.run(&lines));
+        let writer = Mutex::new(Some(writer.context("start the thread that writes the log")?));
+        Ok(Self { inner: Arc::new(Inner { folder: folder.to_owned(), queue, newest, writer }) })
+    }
+
+    /// Stores the lines that [`StoredLog`] collects in this process.
+    pub(crate) fn capture(&self) {
+        capture::connect(&self.inner.queue);
+    }
+
+    /// Writes the lines that wait, and stores no later ones.
+    pub(crate) fn close(&self) {
+        self.inner.close();
+    }
+
+    /// Returns the next page of a search.
+    pub(crate) async fn page(&self, node: NodeId, mut filter: Filter) -> io::Result<LogPage> {
+        let (mut changes, deadline) = (self.inner.newest.clone(), tokio::time::Instant::now() + WAIT_MAX);
+        loop {
+            let newest = *changes.borrow_and_update();
+            let (folder, asked) = (self.inner.folder.clone(), filter.clone());
+            let (lines, next): (Vec<LogLine>, _) =
+                tasks::blocking(move || search::page(&folder, &asked, newest)).await??;
+            let waits = filter.search.wait && lines.is_empty() && next == newest;
+            let may_wait = waits && tokio::time::Instant::now() < deadline;
+            if !may_wait || !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+                return Ok(LogPage { node, now: clock::now(), lines, next, newest });
+            }
+            filter.search.after = next;
+        }
+    }
+}

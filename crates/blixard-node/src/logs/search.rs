@@ -1,0 +1,69 @@
+//! Finds the lines that a client asks for in the log of the node and that of its guests.
+
+use std::io;
+use std::path::Path;
+
+use blixard_api::{LogLevel, LogLine, LogSearch};
+use blixard_core::VmId;
+
+use super::segments::Reader;
+use super::{GUESTS_FOLDER, NODE_FOLDER, VM_FIELD};
+
+/// Size of the lines at which a page ends. A page must fit into an answer between members.
+const PAGE_BYTES: usize = 256 << 10;
+/// Bytes that are read for one page, so that a search without results still answers soon.
+const READ_BYTES_MAX: usize = 4 << 20;
+
+/// A search, and the id of the vm that it names. Most lines about a vm have its id.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Filter {
+    pub(crate) search: LogSearch,
+    pub(crate) vm: Option<VmId>,
+}
+
+impl Filter {
+    fn matches(&self, line: &LogLine) -> bool {
+        let LogSearch { since, level, vm, text, .. } = &self.search;
+        let is_about = |name: &blixard_core::VmName| {
+            let named = |value: &String| value == name.as_str() || self.vm.is_some_and(|id| value.parse() == Ok(id));
+            line.guest.as_ref() == Some(name) || line.fields.get(VM_FIELD).is_some_and(named)
+        };
+        let contains = |text: &String| {
+            let has_case = text.chars().any(char::is_uppercase);
+            let is_in = |part: &str| if has_case { part.contains(text) } else { part.to_lowercase().contains(text) };
+            is_in(&line.message) || line.fields.iter().any(|(name, value)| is_in(&format!("{name}={value}")))
+        };
+        since.is_none_or(|since| line.at >= since)
+            && level.is_none_or(|level| line.level >= level)
+            && vm.as_ref().is_none_or(is_about)
+            && text.as_ref().is_none_or(contains)
+    }
+}
+
+/// Returns the next matching lines up to the number `newest`, and the number after which the search continues.
+pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(Vec<LogLine>, u64)> {
+    let LogSearch { after, since, level, .. } = filter.search;
+    let mut next = after.max(since.map_or(0, |since| since.0.saturating_mul(1000).saturating_sub(1)));
+    if next >= newest {
+        return Ok((Vec::new(), newest));
+    }
+    let has_guests = level.is_none_or(|level| level <= LogLevel::Info);
+    let mut logs = Vec::new();
+    for name in std::iter::once(NODE_FOLDER).chain(has_guests.then_some(GUESTS_FOLDER)) {
+        let mut reader = Reader::open(&folder.join(name), next)?;
+        logs.push((reader.advance()?, reader));
+    }
+    let (mut lines, mut page_bytes, mut read_bytes) = (Vec::new(), 0, 0);
+    while page_bytes < PAGE_BYTES && read_bytes < READ_BYTES_MAX {
+        let unread = logs.iter_mut().filter(|(number, _)| number.is_some_and(|number| number <= newest));
+        let Some((number, reader)) = unread.min_by_key(|(number, _)| *number) else { return Ok((lines, newest)) };
+        read_bytes += reader.line().len();
+        if let Some(line) = serde_json::from_slice(reader.line()).ok().filter(|line| filter.matches(line)) {
+            page_bytes += reader.line().len();
+            lines.push(line);
+        }
+        next = number.unwrap_or(next);
+        *number = reader.advance()?;
+    }
+    Ok((lines, next))
+}
