@@ -450,6 +450,13 @@ pub(crate) fn requests() -> Examples {
         ("history", head("GET /v1/history?node=2&span_s=600", "")),
         ("vm_history", head("GET /v1/vms/web/history?span_s=600", "")),
         ("logs", head("GET /v1/logs?node=2&after=7&since=1000&level=warn&vm=web&text=a%20b&wait=true", "")),
+        (
+            "recipient",
+            with_body(
+                "PUT /v1/recipients/ops",
+                json!({ "kind": "ntfy", "url": "https://a/b", "topics": ["disk-full"] }),
+            ),
+        ),
         ("image_unpin", head("POST /v1/images/debian/unpin?node=2", "")),
         ("verification", head("GET /v1/images/debian/verify?node=2", "")),
         ("cache", head("GET /v1/cache", "")),

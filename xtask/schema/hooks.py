@@ -8,7 +8,7 @@ import schemathesis
 REQUEST_ID = "x-blixard-request"
 IDS = itertools.count(1)
 # These send data at any time, or never.
-STREAMS = ("/watch", "/logs")
+STREAMS = ("/watch", "{name}/logs")
 
 
 def without_body(answer, *_args, **_kwargs):
@@ -23,6 +23,9 @@ def without_body(answer, *_args, **_kwargs):
 def before_call(_context, case, kwargs):
     if case.operation.path.endswith(STREAMS):
         kwargs["hooks"] = {"response": without_body}
+    # Each waiting search of the log would take five seconds.
+    if case.operation.path == "/v1/logs" and (case.query or {}).get("wait") in (True, "true"):
+        case.query["wait"] = "false"
     # An id belongs to one request. The generated ids repeat, and the API would reject nearly all of them.
     headers = case.headers or {}
     if re.fullmatch("[0-9a-fA-F]{32}", str(headers.get(REQUEST_ID, ""))):

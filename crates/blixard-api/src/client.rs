@@ -9,6 +9,7 @@ mod console;
 mod documents;
 mod guests;
 mod monitoring;
+mod notifications;
 mod reach;
 mod recovery;
 mod relays;

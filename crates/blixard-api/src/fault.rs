@@ -113,6 +113,7 @@ impl From<Rejection> for Fault {
             | Rejection::UnknownNode(_)
             | Rejection::UnknownClient
             | Rejection::UnknownImage
+            | Rejection::UnknownRecipient(_)
             | Rejection::UnknownVm => FaultKind::NotFound,
             Rejection::NotAllowed(_) => FaultKind::Forbidden,
             _ => FaultKind::Conflict,

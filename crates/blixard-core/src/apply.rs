@@ -13,6 +13,7 @@ mod history;
 mod images;
 mod level;
 mod nodes;
+mod notifications;
 mod tokens;
 mod vm_changes;
 mod vms;
@@ -40,7 +41,8 @@ impl State {
             self.keep_entry(entry, &outcome);
         }
         if outcome.is_ok() {
-            self.record_events(command, events);
+            self.record_events(command, &events);
+            self.notify(&events, command.at);
         }
         if let Some(request) = command.request {
             while self.answered.len() >= ANSWERED_MAX {
@@ -142,6 +144,13 @@ impl State {
             Change::ReportGuest { id, node, run, report } => {
                 check_reporter(by, *node)?;
                 self.report_guest(*id, *node, *run, report)
+            }
+            Change::AddRecipient { name, recipient } => self.add_recipient(name, recipient),
+            Change::RemoveRecipient(name) => self.remove_recipient(name),
+            Change::ReportDelivery { name, number } => self.report_delivery(name, *number),
+            Change::ReportDisk { node, is_full, free_mib } => {
+                check_reporter(by, *node)?;
+                self.report_disk(*node, *is_full, *free_mib, at)
             }
         }
     }

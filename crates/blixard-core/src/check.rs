@@ -11,8 +11,11 @@ use crate::limits::{
     self, ANSWERED_MAX, CLIENTS_MAX, EVENTS_MAX, IMAGES_MAX, NODES_MAX, RECOVERIES_MAX, REMOVED_MAX, TOKENS_MAX,
     VMS_MAX,
 };
+use crate::notification::awaits;
 use crate::prefetch::SITES_MAX;
-use crate::{AUDIT_MAX, ClientRole, Image, NodeId, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Power, State, Vm};
+use crate::{
+    AUDIT_MAX, ClientRole, Image, NodeId, Notifications, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Power, State, Vm,
+};
 
 type Check = Result<(), String>;
 
@@ -61,6 +64,10 @@ impl State {
             boot::check(record, image).map_err(|broken| format!("boot record of image {}: {broken}", image.name))
         })?;
         self.check_prefetches()?;
+        let Notifications { recipients, queue, full_disks, .. } = &self.notifications;
+        let is_awaited = |notification| recipients.values().any(|known| awaits(known, notification));
+        ensure(queue.iter().all(is_awaited), || "a notification waits for no recipient".into())?;
+        ensure(full_disks.iter().all(|node| self.nodes.contains_key(node)), || "a full disk has no node".into())?;
         let are_of_vms = self.vm_options.keys().chain(self.guests.keys()).all(|id| self.vms.contains_key(id));
         let are_of_images = self.boot_modes.keys().all(|id| self.images.contains_key(id));
         ensure(are_of_vms && are_of_images, || "there are details of an unknown vm or image".into())?;

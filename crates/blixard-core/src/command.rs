@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DocumentsSecret,
     EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, Node, NodeId, Note, Observed, PrefetchReason,
-    Rejection, RequestId, SecretHash, Settings, Token, TokenId, UnixMs, VmChange, VmId, VmName, VmSpec,
+    Recipient, RecipientName, Rejection, RequestId, SecretHash, Settings, Token, TokenId, UnixMs, VmChange, VmId,
+    VmName, VmSpec,
 };
 
 /// Identity of a request.
@@ -253,6 +254,31 @@ pub enum Change {
         /// The facts.
         report: GuestReport,
     },
+    /// Adds a recipient of notifications. It gets those that are queued from now on.
+    AddRecipient {
+        /// Its name.
+        name: RecipientName,
+        /// The recipient.
+        recipient: Recipient,
+    },
+    /// Removes a recipient of notifications.
+    RemoveRecipient(RecipientName),
+    /// Reports that a recipient has got its notifications up to a number.
+    ReportDelivery {
+        /// The recipient.
+        name: RecipientName,
+        /// Number of the notification.
+        number: u64,
+    },
+    /// Reports that a node's disk is nearly full, or has space again.
+    ReportDisk {
+        /// The node that reports.
+        node: NodeId,
+        /// True if the disk is nearly full.
+        is_full: bool,
+        /// Free space in MiB.
+        free_mib: u64,
+    },
 }
 
 impl Change {
@@ -294,7 +320,13 @@ impl Change {
             | Self::EndPrefetch { .. }
             | Self::Recover { .. } => FeatureLevel::FIRST,
             Self::RaiseLevel { level } => FeatureLevel::SECOND.max(*level),
-            Self::AddImageWithMode { .. } | Self::ChangeVm { .. } | Self::ReportGuest { .. } => FeatureLevel::SECOND,
+            Self::AddImageWithMode { .. }
+            | Self::ChangeVm { .. }
+            | Self::ReportGuest { .. }
+            | Self::AddRecipient { .. }
+            | Self::RemoveRecipient(_)
+            | Self::ReportDelivery { .. }
+            | Self::ReportDisk { .. } => FeatureLevel::SECOND,
         }
     }
 
@@ -307,6 +339,8 @@ impl Change {
             | Self::RevokeToken(_)
             | Self::RemoveNode { .. }
             | Self::GrantClient(_)
+            | Self::AddRecipient { .. }
+            | Self::RemoveRecipient(_)
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
             Self::AddImage(_)
             | Self::DeleteImage(_)
@@ -334,6 +368,8 @@ impl Change {
             | Self::EndPrefetch { .. }
             | Self::Recover { .. }
             | Self::ReportGuest { .. }
+            | Self::ReportDelivery { .. }
+            | Self::ReportDisk { .. }
             | Self::RaiseLevel { .. } => None,
         }
     }

@@ -48,6 +48,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.guests),
         decode: |state, json| from_json(json).map(|value| state.guests = value),
     },
+    Section {
+        name: "notifications",
+        encode: |state| unless_default(&state.notifications),
+        decode: |state, json| from_json(json).map(|value| state.notifications = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -30,6 +30,7 @@ mod membership;
 mod names;
 mod node;
 mod notes;
+mod notification;
 mod prefetch;
 mod reconcile;
 mod recovery;
@@ -67,6 +68,7 @@ pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView,
 pub use names::NameError;
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;
+pub use notification::{Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic};
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
 pub use reconcile::{Action, Ages, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};

@@ -47,6 +47,13 @@ pub const EVENT_REASON_BYTES_MAX: usize = 256;
 /// Guests that a starting node reports as still running. More would only evict each other from the events.
 pub const ADOPTED_MAX: usize = EVENTS_MAX / 2;
 
+/// Recipients of notifications. The leader sends to all of them at once.
+pub const RECIPIENTS_MAX: usize = 32;
+/// Length of a recipient's URL, in bytes.
+pub const RECIPIENT_URL_BYTES_MAX: usize = 2048;
+/// Notifications that wait for a recipient. A further one replaces the oldest.
+pub const NOTIFICATIONS_MAX: usize = 1000;
+
 /// Direct addresses of a node: those of its interfaces, IPv4 and IPv6.
 pub const ADDRESSES_MAX: usize = 16;
 /// Length of a relay's URL, in bytes.

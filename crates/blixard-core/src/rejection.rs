@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterId, ImageName, NodeId, TokenId, VmName};
+use crate::{ClusterId, ImageName, NodeId, RecipientName, TokenId, VmName};
 
 /// Reason why a command was rejected, with advice for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -139,4 +139,10 @@ pub enum Rejection {
         /// Reason why the copy is needed.
         reason: String,
     },
+    /// Another recipient of notifications has the name.
+    #[error("a recipient named {0} exists already: choose another name with --name, or remove it first")]
+    RecipientNameTaken(RecipientName),
+    /// No recipient of notifications has the name.
+    #[error("there is no recipient named {0}: see `blixard notify list`")]
+    UnknownRecipient(RecipientName),
 }

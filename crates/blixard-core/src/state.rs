@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Audit, BootMode, BootRecord, Client, ClusterId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, GuestSize,
-    History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Outcome, Prefetch, RequestKey, Resources, Settings,
-    Starts, Token, TokenId, Vm, VmId, VmName, VmOptions,
+    History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications, Outcome, Prefetch, RequestKey,
+    Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName, VmOptions,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -58,6 +58,9 @@ pub struct State {
     /// Reports from inside running guests.
     #[serde(skip)]
     pub guests: BTreeMap<VmId, GuestReport>,
+    /// Recipients of notifications, and what waits for them.
+    #[serde(skip)]
+    pub notifications: Notifications,
 }
 
 impl State {

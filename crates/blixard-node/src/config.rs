@@ -24,6 +24,7 @@ pub use blixard_runtime::secret::Redacted;
 use blixard_runtime::secret::without_tickets;
 use blixard_runtime::text::decode_text;
 pub use cache::{CacheConfig, CacheMax};
+pub(crate) use logs::Collector;
 pub use logs::LogsConfig;
 pub use relay::{RelayConfig, RelayMode};
 use text::{Kind, expand_home, parse};
@@ -228,6 +229,8 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("lazy.patience_s", Kind::Number, "120"),
     ("cache.max", Kind::Text, "'50%'"),
     ("logs.max_mib", Kind::Number, "128"),
+    ("logs.forward", Kind::Text, ""),
+    ("logs.authorization_file", Kind::Text, ""),
     ("tracing.otlp_endpoint", Kind::Text, ""),
 ];
 

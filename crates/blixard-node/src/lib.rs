@@ -17,6 +17,8 @@ mod http;
 mod lazy;
 mod logs;
 mod node;
+mod notify;
+mod outbound;
 pub mod shares;
 mod transfers;
 

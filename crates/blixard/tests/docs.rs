@@ -179,7 +179,7 @@ fn usage_error(command: &CommandLine) -> Option<String> {
         return Some(text(&help_output.stderr));
     }
     let verb = command.words.iter().find(|word| !word.starts_with('-'));
-    if help.contains("Commands:\n") {
+    if help.lines().any(|line| line.starts_with("Usage:") && line.ends_with("<COMMAND>")) {
         return command.is_complete.then(|| "the subcommand is missing".to_owned());
     }
     // The address is invalid. So a command with missing arguments reports them, and a complete one fails to find its

@@ -16,8 +16,10 @@ const MODULES: &[(&str, &[&str])] = &[
     ("catalogs", &["documents", "transfers", "agent"]),
     ("doctor", &[]),
     ("history", &[]),
-    ("logs", &[]),
-    ("api", &["documents", "transfers", "shares", "agent", "catalogs", "doctor", "history", "logs"]),
+    ("outbound", &[]),
+    ("logs", &["outbound"]),
+    ("notify", &["outbound"]),
+    ("api", &["documents", "transfers", "shares", "agent", "catalogs", "doctor", "history", "logs", "notify"]),
     ("http", &["api"]),
     ("config", &[]),
     // Decoders of bytes from outside, for tests.

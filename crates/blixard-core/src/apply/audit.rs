@@ -91,6 +91,10 @@ impl State {
             Change::ChangeVm { id, change } => {
                 (AuditOperation::ChangeSettings, format!("vm={}{}", vm(id), change.summary()))
             }
+            Change::AddRecipient { name, recipient } => {
+                (AuditOperation::ChangeSettings, format!("recipient={name} added kind={}", recipient.kind.word()))
+            }
+            Change::RemoveRecipient(name) => (AuditOperation::ChangeSettings, format!("recipient={name} removed")),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
@@ -107,6 +111,8 @@ impl State {
             | Change::Prefetch { .. }
             | Change::EndPrefetch { .. }
             | Change::ReportGuest { .. }
+            | Change::ReportDelivery { .. }
+            | Change::ReportDisk { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

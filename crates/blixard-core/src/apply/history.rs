@@ -88,13 +88,17 @@ impl State {
             | Change::EndPrefetch { .. }
             | Change::ChangeVm { .. }
             | Change::ReportGuest { .. }
+            | Change::AddRecipient { .. }
+            | Change::RemoveRecipient(_)
+            | Change::ReportDelivery { .. }
+            | Change::ReportDisk { .. }
             | Change::RaiseLevel { .. } => Vec::new(),
         }
     }
 
     /// Records the events of an applied command.
-    pub(super) fn record_events(&mut self, command: &Command, happened: Vec<EventKind>) {
-        for what in happened {
+    pub(super) fn record_events(&mut self, command: &Command, happened: &[EventKind]) {
+        for what in happened.iter().cloned() {
             self.history.count += 1;
             while self.history.events.len() >= EVENTS_MAX {
                 self.history.events.pop_front();

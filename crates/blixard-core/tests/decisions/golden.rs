@@ -10,10 +10,11 @@ use std::path::PathBuf;
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
     ConfigFile, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason,
-    RestartPolicy, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, UnixMs, VmId, VmSpec,
+    RestartPolicy, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
+use crate::notifications::add_recipient;
 use crate::vm_changes::{change, guest_report};
 
 /// A change of a vm with every field.
@@ -140,6 +141,10 @@ fn changes() -> Vec<(&'static str, Change)> {
         },
         Change::ChangeVm { id, change: change(FULL_CHANGE) },
         Change::ReportGuest { id, node: member, run: 2, report: guest_report() },
+        add_recipient("ops", &Topic::ALL),
+        Change::RemoveRecipient("ops".parse().unwrap()),
+        Change::ReportDelivery { name: "ops".parse().unwrap(), number: 3 },
+        Change::ReportDisk { node: member, is_full: true, free_mib: 70 },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -181,6 +186,10 @@ fn file_of(change: &Change) -> &'static str {
         Change::AddImageWithMode { .. } => "add_image_with_mode",
         Change::ChangeVm { .. } => "change_vm",
         Change::ReportGuest { .. } => "report_guest",
+        Change::AddRecipient { .. } => "add_recipient",
+        Change::RemoveRecipient(_) => "remove_recipient",
+        Change::ReportDelivery { .. } => "report_delivery",
+        Change::ReportDisk { .. } => "report_disk",
     }
 }
 
@@ -284,5 +293,15 @@ fn the_sections_of_level_2_keep_their_encoding() {
     }
     assert!(state.vm_options[&id].resize.is_some() && state.boot_modes.len() == 1 && state.guests.len() == 1);
     check("state_sections", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn notifications_keep_their_encoding() {
+    let mut state = crate::notifications::three_voters();
+    for change in [add_recipient("ops", &Topic::ALL), Change::Note(Note::Lost(NodeId(3)))] {
+        state.apply(&crate::generator::by_node(1, change)).unwrap();
+    }
+    check("state_notifications", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

@@ -16,6 +16,7 @@ mod handover;
 mod history;
 mod level;
 mod membership;
+mod notifications;
 mod phase;
 mod prefetch;
 mod reconcile;

@@ -1,12 +1,16 @@
 //! Settings of the stored log.
 
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{Context, bail, ensure};
+use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
 /// Sizes of the log in MiB. Each file of the smallest log takes the longest line.
 const SIZES_MIB: RangeInclusive<u64> = 2..=1 << 20;
+
+const SYSLOG_PORT: u16 = 514;
 
 /// Settings of the log that a node stores for `blixard logs`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,11 +18,15 @@ const SIZES_MIB: RangeInclusive<u64> = 2..=1 << 20;
 pub struct LogsConfig {
     /// Disk space of the log in MiB: half for the node's lines, and half for those of its guests.
     pub max_mib: u64,
+    /// Collector that gets all stored lines: `syslog://HOST`, `syslog+tcp://HOST`, `loki+URL` or `otlp+URL`.
+    pub forward: Option<String>,
+    /// File with the value of the `Authorization` header for Loki or OTLP.
+    pub authorization_file: Option<PathBuf>,
 }
 
 impl Default for LogsConfig {
     fn default() -> Self {
-        Self { max_mib: 128 }
+        Self { max_mib: 128, forward: None, authorization_file: None }
     }
 }
 
@@ -26,6 +34,63 @@ impl LogsConfig {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let (least, most) = SIZES_MIB.into_inner();
         ensure!(SIZES_MIB.contains(&self.max_mib), "logs.max_mib must be between {least} and {most}");
-        Ok(())
+        self.collector().map(drop)
+    }
+
+    /// Returns the collector that `forward` names.
+    pub(crate) fn collector(&self) -> anyhow::Result<Option<Collector>> {
+        const EXPECTED: &str = "logs.forward: expected syslog://HOST, syslog+tcp://HOST, loki+https://HOST or \
+                                otlp+https://HOST, each with an optional port";
+        let Some(text) = &self.forward else { return Ok(None) };
+        let (protocol, rest) =
+            text.split_once('+').filter(|(it, _)| ["loki", "otlp"].contains(it)).unwrap_or(("", text));
+        let mut url = Url::parse(rest).ok().filter(Url::has_host).context(EXPECTED)?;
+        // Settings appear in output and bug reports.
+        let has_secret = !url.username().is_empty() || url.password().is_some();
+        ensure!(!has_secret, "logs.forward: put the password into the file that logs.authorization_file names");
+        let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(SYSLOG_PORT));
+        let is_http = matches!(url.scheme(), "http" | "https");
+        if is_http && url.path() == "/" {
+            url.set_path(if protocol == "loki" { "/loki/api/v1/push" } else { "/v1/logs" });
+        }
+        Ok(Some(match (protocol, url.scheme()) {
+            ("", "syslog") => Collector::SyslogUdp(address),
+            ("", "syslog+tcp") => Collector::SyslogTcp(address),
+            ("loki", _) if is_http => Collector::Loki(url),
+            ("otlp", _) if is_http => Collector::Otlp(url),
+            _ => bail!(EXPECTED),
+        }))
+    }
+}
+
+/// Service that collects log lines. A syslog server is named by HOST:PORT.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Collector {
+    SyslogUdp(String),
+    SyslogTcp(String),
+    Loki(Url),
+    Otlp(Url),
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collectors_get_their_usual_ports_and_paths() {
+        let parse = |text: &str| LogsConfig { forward: Some(text.to_owned()), ..LogsConfig::default() }.collector();
+        for (text, expected) in [
+            ("syslog://logs.example", Collector::SyslogUdp("logs.example:514".into())),
+            ("syslog+tcp://[::1]:601", Collector::SyslogTcp("[::1]:601".into())),
+            ("loki+http://logs:3100", Collector::Loki("http://logs:3100/loki/api/v1/push".parse().unwrap())),
+            ("otlp+https://logs/otlp/v1/logs", Collector::Otlp("https://logs/otlp/v1/logs".parse().unwrap())),
+        ] {
+            assert_eq!(parse(text).unwrap(), Some(expected));
+        }
+        for text in ["logs.example", "https://logs", "loki+syslog://logs", "loki+https://u:secret@logs"] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.starts_with("logs.forward: ") && !error.contains("secret"), "{error}");
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! node/            lines of this process, from `capture.rs`
 //! guests/          lines of consoles, from `consoles.rs`; apart, so that guests cannot displace the node's lines
 //! consoles.json    how far each console has been read
+//! forwarded        number of the last line that a collector has got, from `forward.rs`
 //! ```
 //!
 //! One thread numbers all lines and writes them (`writer.rs`). A client continues after the last number that it has
@@ -11,6 +12,8 @@
 
 mod capture;
 mod consoles;
+mod formats;
+mod forward;
 mod search;
 mod segments;
 #[cfg(test)]

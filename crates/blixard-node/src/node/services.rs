@@ -29,6 +29,7 @@ use crate::history::{History, Measured};
 use crate::http;
 use crate::lazy::LazyDisks;
 use crate::logs::Logs;
+use crate::notify::{Notifier, watch_disk};
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use blixard_blobs::Direction;
@@ -58,6 +59,7 @@ pub(super) struct Services {
     catalogs: Catalogs,
     history: History,
     pub(super) logs: Logs,
+    notifier: Notifier,
     server: Server,
     pub(super) signals: Signals,
 }
@@ -91,6 +93,7 @@ impl Services {
         };
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
         let (signals, history) = (Signals::new(), History::new(&data.join(HISTORY_DIR)));
+        let notifier = Notifier::new(config.id, raft.clone());
         let server = Server::new(ApiServices {
             me: config.id,
             raft,
@@ -104,11 +107,26 @@ impl Services {
             metrics,
             history: history.clone(),
             logs: logs.clone(),
+            notifier: notifier.clone(),
             host_checks: host_checks(&config)?,
             departure: signals.departure.clone(),
         });
         let config = Arc::new(config);
-        Ok(Self { config, data, core, transfers, shares, driver, agent, catalogs, history, logs, server, signals })
+        Ok(Self {
+            config,
+            data,
+            core,
+            transfers,
+            shares,
+            driver,
+            agent,
+            catalogs,
+            history,
+            logs,
+            notifier,
+            server,
+            signals,
+        })
     }
 
     /// Starts the tasks that also run while the node is not a member yet. Their names are values of a metric's label.
@@ -119,6 +137,9 @@ impl Services {
         tasks.keep("paths", self, |s| watch_paths(s.config.id, s.core.raft, s.core.transport));
         if self.config.enable_port_mapping {
             tasks.keep("port", self, |s| s.core.transport.keep_port_open());
+        }
+        if self.config.logs.forward.is_some() {
+            tasks.keep("forward", self, |s| s.logs.forward(s.config.id, s.config.logs.clone()));
         }
         tasks.keep("access", self, |s| {
             keep_access(s.core.raft, s.core.transport, s.data, s.signals.contact.subscribe())
@@ -147,6 +168,8 @@ impl Services {
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
+        tasks.keep("notify", self, |s| s.notifier.run());
+        tasks.keep("disk", self, |s| watch_disk(s.config.id, s.core.raft, s.data.path().to_owned()));
         tasks.keep("consoles", self, |s| s.logs.follow_consoles(s.config.id, s.core.raft, s.driver));
         tasks.keep("history", self, |s| {
             let CoreServices { raft, transport, .. } = s.core;

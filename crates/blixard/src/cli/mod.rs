@@ -26,6 +26,7 @@ mod log;
 mod logs;
 mod net;
 mod node;
+mod notify;
 mod output;
 mod peer;
 mod progress;
@@ -169,6 +170,9 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard logs --node 3 --grep 'no space' -o json
   blixard logs export ./logs --since 7d")]
     Logs(logs::Logs),
+    /// Send notifications about problems of the cluster by webhook, email or ntfy.
+    #[command(subcommand)]
+    Notify(notify::Verb),
     /// Offer the control API to other programs.
     #[command(subcommand)]
     Api(api::Verb),
@@ -216,7 +220,7 @@ impl Verb {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
             Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
-            Self::Run(_) | Self::SshConfig | Self::Logs(_) => false,
+            Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) => false,
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -328,6 +332,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Transfer(verb) => ask(&full_name, transfer::run(node, verb)),
         Verb::Vm(verb) => ask(&full_name, vm::run(node, verb)),
         Verb::Logs(logs) => ask(&full_name, logs::run(node, logs)),
+        Verb::Notify(verb) => ask(&full_name, notify::run(node, verb)),
         Verb::Events(events) => ask(&full_name, events::run(node, events)),
     };
     done.map(|()| Exit::Success.into())

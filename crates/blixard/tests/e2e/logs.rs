@@ -1,5 +1,6 @@
 //! What nodes record without a server: `blixard logs`, and the figures of the last days.
 
+use std::net::TcpListener;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blixard_core::NodeId;
@@ -7,6 +8,7 @@ use serde_json::Value;
 
 use crate::clocks::Clock;
 use crate::cluster::{Cluster, Plan};
+use crate::http_server::HttpServer;
 use crate::program::eventually;
 use crate::reconnect::{FollowedLog, write_to_console};
 
@@ -82,4 +84,30 @@ fn logs_and_figures_need_no_leader_and_survive_a_crash() {
     assert_eq!(followed.content().matches("  node 1  info   ready ").count(), 1);
     assert!(eventually("the figures", figures).samples.contains(&before));
     runtime.block_on(client.close());
+}
+
+#[test]
+fn collectors_get_the_lines_from_the_time_when_they_were_away() {
+    let (mut cluster, loki) = (Cluster::planned(Plan::fake(2)), HttpServer::start());
+    let (syslog, token) = (TcpListener::bind("127.0.0.1:0").unwrap(), cluster.env.write("token", "Bearer abc\r\n"));
+    loki.set_failing(true);
+    let to_loki = format!("loki+{}", loki.url);
+    cluster.spawn_with(1, &[], &[("BLIXARD_LOGS_FORWARD", &to_loki), ("BLIXARD_LOGS_AUTHORIZATION_FILE", &token)]);
+    cluster.wait_ready(1);
+    let to_syslog = format!("syslog+tcp://{}", syslog.local_addr().unwrap());
+    cluster.spawn_with(2, &[], &[("BLIXARD_LOGS_FORWARD", &to_syslog)]);
+    syslog.set_nonblocking(true).unwrap();
+    eventually("the line of node 2", || {
+        let text = std::io::read_to_string(syslog.accept().ok()?.0).unwrap();
+        text.contains("Z node-2 blixard - - - ready ").then_some(())
+    });
+
+    eventually("a failure", || cluster.log(1).contains("failed to forward the log").then_some(()));
+    loki.set_failing(false);
+    let pushed = eventually("the line of node 1", || {
+        let mut posts = loki.posts("/loki/api/v1/push").into_iter();
+        posts.find(|request| String::from_utf8_lossy(&request.body).contains(r#"","ready cluster="#))
+    });
+    assert_eq!(pushed.headers["authorization"], "Bearer abc");
+    assert_eq!(cluster.log(1).matches("failed to forward the log").count(), 1);
 }

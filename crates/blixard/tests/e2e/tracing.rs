@@ -1,15 +1,14 @@
 //! Traces of the real binary: from a command to the launch of a guest, across several nodes.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::net::TcpListener;
 
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use prost::Message;
 
 use crate::cluster::{Cluster, Plan};
+use crate::http_server::HttpServer;
 use crate::program::{CommandResult, eventually};
 
 /// Span, with the process that sent it.
@@ -22,55 +21,15 @@ struct Span {
     parent: Vec<u8>,
 }
 
-/// Minimal collector: accepts OTLP over HTTP, and stores every span.
-struct Collector {
-    url: String,
-    spans: Arc<Mutex<Vec<Span>>>,
+/// Returns the spans of the trace that contains a span of this name.
+fn trace_with(collector: &HttpServer, name: &str) -> Vec<Span> {
+    let spans: Vec<Span> = collector.posts("/v1/traces").iter().flat_map(|request| spans_in(&request.body)).collect();
+    let trace = spans.iter().find(|span| span.name == name).map(|span| span.trace.clone());
+    spans.into_iter().filter(|span| Some(&span.trace) == trace.as_ref()).collect()
 }
 
-impl Collector {
-    fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let spans = Arc::new(Mutex::new(vec![]));
-        let kept = spans.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let kept = kept.clone();
-                // A killed process may leave an incomplete request.
-                std::thread::spawn(move || receive_spans(stream).map(|spans| kept.lock().unwrap().extend(spans)));
-            }
-        });
-        Self { url, spans }
-    }
-
-    /// Returns the spans of the trace that contains a span of this name.
-    fn trace_with(&self, name: &str) -> Vec<Span> {
-        let spans = self.spans.lock().unwrap();
-        let trace = spans.iter().find(|span| span.name == name).map(|span| span.trace.clone());
-        spans.iter().filter(|span| Some(&span.trace) == trace.as_ref()).cloned().collect()
-    }
-}
-
-fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
-    let mut reader = BufReader::new(stream);
-    let mut first = String::new();
-    reader.read_line(&mut first).ok()?;
-    let mut length = 0;
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line).ok()?;
-        match line.trim_end().to_ascii_lowercase().split_once(": ") {
-            Some(("content-length", value)) => length = value.parse().ok()?,
-            Some(_) => {}
-            None => break,
-        }
-    }
-    assert!(first.starts_with("POST /v1/traces HTTP/1.1"), "{first}");
-    let mut body = vec![0; length];
-    reader.read_exact(&mut body).ok()?;
-    let request = ExportTraceServiceRequest::decode(&body[..]).expect("a request to export spans");
-    reader.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").ok()?;
+fn spans_in(body: &[u8]) -> Vec<Span> {
+    let request = ExportTraceServiceRequest::decode(body).expect("a request to export spans");
     let mut spans = vec![];
     for resource in request.resource_spans {
         let attributes = resource.resource.as_ref().map(|resource| resource.attributes.as_slice()).unwrap_or_default();
@@ -84,12 +43,12 @@ fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
             spans.push(Span { process: process.clone(), name, trace, id, parent });
         }
     }
-    Some(spans)
+    spans
 }
 
 #[test]
 fn one_trace_covers_a_command_up_to_the_launch() {
-    let collector = Collector::start();
+    let collector = HttpServer::start();
     let mut cluster = Cluster::planned(Plan::fake(3));
     for id in 1..=3 {
         cluster.spawn_with(id, &["--otlp-endpoint", &collector.url], &[]);
@@ -122,7 +81,7 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     };
     let mut spans = vec![];
     eventually("the whole trace", || {
-        spans = collector.trace_with("blixard vm create");
+        spans = trace_with(&collector, "blixard vm create");
         wait_complete(&spans).then_some(())
     });
     let mut by_name: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -158,5 +117,5 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     let mut command = cluster.env.command(&["vm", "start", "web", "--addr", &cluster.registry(1)]);
     command.env("BLIXARD_TRACING_OTLP_ENDPOINT", format!("http://{}", silent.local_addr().unwrap()));
     CommandResult::of(command.output().unwrap()).ends_with(0);
-    assert!(collector.trace_with("POST /v1/vms/{name}/stop").is_empty());
+    assert!(trace_with(&collector, "POST /v1/vms/{name}/stop").is_empty());
 }

@@ -22,6 +22,7 @@ mod images;
 mod leadership;
 mod logs;
 mod monitoring;
+mod notifications;
 mod openapi;
 mod peer;
 mod peer_client;
@@ -57,6 +58,7 @@ use crate::catalogs::Catalogs;
 use crate::documents::Documents;
 use crate::history::History;
 use crate::logs::Logs;
+use crate::notify::Notifier;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use audit_queue::AuditQueue;
@@ -112,6 +114,7 @@ pub(crate) struct ApiServices {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) history: History,
     pub(crate) logs: Logs,
+    pub(crate) notifier: Notifier,
     pub(crate) host_checks: HostChecks,
     pub(crate) departure: Departure,
 }

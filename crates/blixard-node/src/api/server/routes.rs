@@ -27,15 +27,16 @@ use super::handler::BoxedHandler;
 use super::openapi::{Answer, Document, bytes, json, lines, stream};
 use super::{
     Server, audit, cache, catalogs, clients, cluster, compare, console, doctor, documents, events, guests, images,
-    leadership, logs, monitoring, peer, peers, queue, rate_limits, reach, recovery, relays, shares, tokens, vms,
+    leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach, recovery, relays, shares,
+    tokens, vms,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
     AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare,
     CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, Fault, FaultKind,
     HistoryView, ImageView, LevelView, LimitsView, LogPage, LoginView, NodeCacheView, NodeSharesView,
-    NodeTransfersView, PathsView, PeerView, PingView, PullView, RecoveryView, RelayedView, TokenView, VerificationView,
-    VmView,
+    NodeTransfersView, PathsView, PeerView, PingView, PullView, RecipientView, RecoveryView, RelayedView, TokenView,
+    VerificationView, VmView,
 };
 use blixard_transport::http::Caller;
 
@@ -191,6 +192,19 @@ fn table() -> Vec<Route> {
             json::<ClientView>,
         ),
         route(Admin, Method::DELETE, "/v1/clients/{client}", clients::revoke, "Revoke a client.", json::<()>),
+        route(
+            Admin,
+            Method::GET,
+            "/v1/recipients",
+            notifications::list,
+            "List the recipients of notifications.",
+            json::<Vec<RecipientView>>,
+        )
+        .about(Leader, "/recipients"),
+        route(Admin, Method::PUT, "/v1/recipients/{name}", notifications::add, "Add a recipient.", json::<()>),
+        route(Admin, Method::DELETE, "/v1/recipients/{name}", notifications::remove, "Remove a recipient.", json::<()>),
+        route(Admin, Method::POST, "/v1/recipients/{name}/test", notifications::test, "Test a recipient.", json::<()>)
+            .about(Leader, "/recipients/{name}/test"),
         route(Viewer, Method::GET, "/v1/audit", audit::list, "List the audit trail.", json::<Vec<AuditView>>),
         route(Viewer, Method::GET, "/v1/audit/watch", audit::watch, "Follow the audit trail.", lines::<AuditView>),
         route(Operator, Method::POST, "/v1/blobs", images::upload, "Upload a blob for an image.", json::<BlobView>),

@@ -1,0 +1,140 @@
+//! `blixard notify`: manages the recipients of notifications.
+
+use std::io::Read;
+
+use anyhow::{Context, bail};
+use blixard_api::{Client, RecipientView};
+use blixard_core::limits::RECIPIENT_URL_BYTES_MAX;
+use blixard_core::{Recipient, RecipientKind, RecipientName, Topic};
+use clap::Subcommand;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+
+use super::connect::NodeAddress;
+use super::output::{self, Output, Table};
+use crate::failure::{Exit, Failure};
+
+/// Commands of `blixard notify`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Add a recipient. The leader then sends it a message when a problem begins, and when it ends.
+    #[command(after_help = "Examples:
+  blixard notify add ntfy https://ntfy.example.org/cluster
+  blixard notify add webhook https://chat.example.org/hooks/TOKEN --on node-lost,quorum-thin
+  blixard notify add email - --name admins < url.txt
+
+The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
+    Add {
+        /// The protocol.
+        #[arg(value_name = "KIND", value_parser = one_of(RecipientKind::ALL, RecipientKind::word))]
+        kind: RecipientKind,
+        /// The address. With `-` it is read from standard input, which keeps secrets out of the shell's history.
+        #[arg(value_name = "URL")]
+        url: String,
+        /// Send only these topics. Default: all.
+        #[arg(long, value_name = "TOPICS", value_delimiter = ',', value_parser = one_of(Topic::ALL, Topic::word))]
+        on: Vec<Topic>,
+        /// Set the name of the recipient. Default: its kind.
+        #[arg(long, value_name = "NAME")]
+        name: Option<RecipientName>,
+    },
+    /// List the recipients, with the notifications that wait for each and the reason.
+    #[command(after_help = "Examples:
+  blixard notify list")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Have the leader send a test message.
+    #[command(after_help = "Examples:
+  blixard notify test               to all recipients
+  blixard notify test admins")]
+    Test {
+        /// The recipient. Default: all.
+        #[arg(value_name = "NAME")]
+        name: Option<RecipientName>,
+    },
+    /// Remove a recipient.
+    #[command(after_help = "Examples:
+  blixard notify remove admins")]
+    Remove {
+        /// The recipient.
+        #[arg(value_name = "NAME")]
+        name: RecipientName,
+    },
+}
+
+/// Returns a parser for the words of some values.
+fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
+    all: [T; N],
+    word: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    let find = move |text: String| all.into_iter().find(|value| word(*value) == text).ok_or("unknown value");
+    PossibleValuesParser::new(all.map(word)).try_map(find)
+}
+
+/// Returns the URL itself, or for `-` the one at standard input.
+fn read_url(url: String) -> anyhow::Result<String> {
+    if url != "-" {
+        return Ok(url);
+    }
+    let mut bytes = Vec::new();
+    // UTF-16 takes two bytes for each character. The cluster rejects a URL that is too long.
+    let mut input = std::io::stdin().take(4 * RECIPIENT_URL_BYTES_MAX as u64);
+    input.read_to_end(&mut bytes).context("read the URL from standard input")?;
+    let text = blixard_node::decode_text(&bytes).ok_or_else(|| Failure::usage("standard input is not text"))?;
+    Ok(text.trim().to_owned())
+}
+
+/// Runs `blixard notify`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::Add { kind, url, on, name } => {
+            let name = name.map_or_else(|| kind.word().parse(), Ok)?;
+            let topics = if on.is_empty() { Topic::ALL.into() } else { on.into_iter().collect() };
+            client.add_recipient(&name, &Recipient { kind, url: read_url(url)?, topics }).await?;
+            output::print(format!("added recipient {name}; `blixard notify test {name}` sends it a test\n").as_bytes())
+        }
+        Verb::List { output } => {
+            let names = |recipients: &Vec<RecipientView>| recipients.iter().map(|it| it.name.clone()).collect();
+            output.show(&client.recipients().await?, |recipients| table(recipients), names)
+        }
+        Verb::Test { name } => test(client, name).await,
+        Verb::Remove { name } => {
+            client.remove_recipient(&name).await?;
+            output::print(format!("removed recipient {name}\n").as_bytes())
+        }
+    })
+    .await
+}
+
+/// Tests one recipient or all. A failure does not keep the others from being tested.
+async fn test(client: &Client, name: Option<RecipientName>) -> anyhow::Result<()> {
+    let names = match name {
+        Some(name) => vec![name],
+        None => client.recipients().await?.into_iter().map(|recipient| recipient.name).collect(),
+    };
+    if names.is_empty() {
+        bail!(Failure::new(Exit::NotFound, "there are no recipients").next_step("add one with `blixard notify add`"));
+    }
+    let mut failure: Option<anyhow::Error> = None;
+    for name in names {
+        match client.test_recipient(&name).await {
+            Ok(()) => output::print(format!("the server of {name} has accepted the test\n").as_bytes())?,
+            Err(error) => failure.replace(error.into()).iter().for_each(|earlier| output::report(earlier, None)),
+        }
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+fn table(recipients: &[RecipientView]) -> String {
+    if recipients.is_empty() {
+        return "no recipients: add one with `blixard notify add`\n".to_owned();
+    }
+    let mut table = Table::new(&["NAME", "KIND", "ADDRESS", "TOPICS", "WAITING", "FAILURE"]);
+    for RecipientView { name, kind, address, topics, waiting, failure } in recipients {
+        let words = topics.iter().map(|topic| topic.word());
+        let topics = if topics.len() == Topic::ALL.len() { "all".to_owned() } else { output::list(words) };
+        table.row([name, &kind.word(), address, &topics, waiting, &failure.as_deref().unwrap_or_default()]);
+    }
+    table.render()
+}
