@@ -137,14 +137,16 @@ fn line(event: &EventView) -> String {
 }
 
 fn table(events: &[EventView]) -> String {
-    if events.is_empty() {
-        return "no events\n".to_owned();
-    }
+    if events.is_empty() { "no events\n".to_owned() } else { rows(events).render() }
+}
+
+/// Returns a table with one row for each event.
+pub(super) fn rows(events: &[EventView]) -> Table {
     let mut table = Table::new(&["TIME", "EVENT", "DESCRIPTION"]);
     for event in events {
         table.row([&time(event), &event.kind, &text(event)]);
     }
-    table.render()
+    table
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ mod relay;
 mod share;
 mod shell;
 mod status;
+mod top;
 mod traces;
 mod transfer;
 mod upgrade;
@@ -173,6 +174,11 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Send notifications about problems of the cluster by webhook, email or ntfy.
     #[command(subcommand)]
     Notify(notify::Verb),
+    /// Show vms, nodes, transfers and events in a dashboard in this terminal. Start and stop vms, and open consoles.
+    #[command(after_help = "Examples:
+  blixard top                           `?` lists the keys, `q` quits
+  blixard top --context lab")]
+    Top,
     /// Offer the control API to other programs.
     #[command(subcommand)]
     Api(api::Verb),
@@ -220,7 +226,7 @@ impl Verb {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
             Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
-            Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) => false,
+            Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top => false,
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -309,6 +315,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         // These commands report the severity of their findings by the exit code.
         Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
         Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
+        Verb::Top => return ask(&full_name, top::run(node)),
         Verb::Node(arguments) => block_on(node::run(arguments)),
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => config::run(verb),
@@ -393,6 +400,7 @@ mod tests {
         "blixard names",
         "blixard run",
         "blixard ssh-config",
+        "blixard top",
         "blixard version",
         "blixard vm console",
         "blixard vm cp",

@@ -22,7 +22,7 @@ pub(super) use units::{age, bytes, mebibytes, now, span, system_time, unix_ms};
 /// Space between two columns.
 const GAP: &str = "  ";
 /// Name of the column whose words are coloured by their meaning: green for good, red for failed.
-const STATE_COLUMN: &str = "STATE";
+pub(super) const STATE_COLUMN: &str = "STATE";
 /// Style of table heads.
 const BOLD: Style = Style::new().bold();
 
@@ -106,7 +106,7 @@ fn yaml(result: &impl Serialize) -> anyhow::Result<String> {
 
 /// Returns true for a terminal that takes colours, unless the user turned them off. `AutoStream` takes every terminal
 /// of a build server for a coloured one, also with `TERM=dumb`; hence the check of `TERM`.
-fn wants_colour(stream: &impl RawStream) -> bool {
+pub(super) fn wants_colour(stream: &impl RawStream) -> bool {
     let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
     !is_dumb && AutoStream::choice(stream) != ColorChoice::Never
 }
@@ -122,7 +122,7 @@ pub(super) fn state(word: &str) -> String {
 }
 
 /// Returns the colour of a state: green for good, yellow for transitional, red for failed. Other words have none.
-fn style_of_state(state: &str) -> Option<Style> {
+pub(super) fn style_of_state(state: &str) -> Option<Style> {
     let colour = match state {
         "ready" | "running" | "valid" | "ok" => AnsiColor::Green,
         "failed" | "unreachable" | "failure" => AnsiColor::Red,
@@ -225,6 +225,12 @@ impl Table {
             width => width,
         };
         self.fitted(width_max).render_with(IS_COLOURED.load(Ordering::Relaxed))
+    }
+
+    /// Returns the rows, beginning with the head, and the columns that may be dropped. For callers with a layout of
+    /// their own.
+    pub(super) fn into_cells(self) -> (Vec<Vec<String>>, &'static [&'static str]) {
+        (self.rows, self.dropped_first)
     }
 
     fn widths(&self) -> Vec<usize> {

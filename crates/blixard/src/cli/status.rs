@@ -67,7 +67,7 @@ fn text(view: &ClusterView, level: &LevelStatus, all: bool) -> String {
     let with_problem = nodes.iter().filter(|node| problem(node) < Problem::None).count();
     let shown = if all { nodes.len() } else { NODES_SHOWN.max(with_problem.min(PROBLEMS_SHOWN_MAX)).min(nodes.len()) };
     let (shown, others) = nodes.split_at(shown);
-    let mut text = format!("{}\n{}", facts.render(), table(shown));
+    let mut text = format!("{}\n{}", facts.render(), table(shown).render());
     if !others.is_empty() {
         let states = count(others.iter().map(|node| state_word(node)));
         let states = states.iter().map(|(state, count)| format!("{count} {state}"));
@@ -96,7 +96,8 @@ fn advice(view: &ClusterView) -> String {
     )
 }
 
-fn table(nodes: &[&NodeView]) -> String {
+/// Returns a table with one row for each node.
+pub(super) fn table(nodes: &[&NodeView]) -> Table {
     let mut table = Table::new(&[
         "NODE", "ADDRESS", "ROLE", "STATE", "CONTACT", "VCPUS", "MEMORY", "DISK", "VMS", "LABELS", "VERSION",
     ]);
@@ -116,7 +117,7 @@ fn table(nodes: &[&NodeView]) -> String {
             &node.version,
         ]);
     }
-    table.render()
+    table
 }
 
 /// Urgency of a node's problem, most urgent first.
@@ -163,7 +164,7 @@ pub(super) fn state_word(node: &NodeView) -> &'static str {
 }
 
 /// Counts equal words, the most frequent first.
-fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
+pub(super) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     words.for_each(|word| *counts.entry(word).or_default() += 1);
     let mut counts: Vec<_> = counts.into_iter().collect();
@@ -172,7 +173,7 @@ fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
 }
 
 /// Formats the number of nodes in each state. Names those with problems while they are few.
-fn nodes_text(view: &ClusterView) -> String {
+pub(super) fn nodes_text(view: &ClusterView) -> String {
     const NAMED_MAX: usize = 5;
     let counts = count(view.nodes.iter().map(state_word)).into_iter().map(|(state, count)| {
         let has_problem = |node: &&NodeView| state_word(node) == state && problem(node) < Problem::None;
@@ -186,7 +187,7 @@ fn nodes_text(view: &ClusterView) -> String {
 }
 
 /// Formats the resources that all vms use, out of those that all nodes have.
-fn use_text(view: &ClusterView) -> String {
+pub(super) fn use_text(view: &ClusterView) -> String {
     let sum = |amount: fn(&NodeView) -> u64| view.nodes.iter().map(amount).fold(0, u64::saturating_add);
     format!(
         "{}/{} vcpus, {} memory, {} disk",

@@ -1,6 +1,6 @@
 //! `blixard transfer`: transfers of images between nodes, and their rate limits.
 
-mod text;
+pub(super) mod text;
 
 use std::time::{Duration, Instant};
 

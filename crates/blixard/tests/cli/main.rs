@@ -24,4 +24,5 @@ mod settings;
 mod shares;
 mod shell;
 mod test_node;
+mod top;
 mod vms;

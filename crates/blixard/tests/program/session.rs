@@ -19,6 +19,8 @@ pub(crate) struct Session {
     terminal: OwnedFd,
     output: mpsc::Receiver<Vec<u8>>,
     seen: String,
+    /// Emulator of the terminal, for commands that draw on it.
+    emulator: vt100::Parser,
 }
 
 impl Session {
@@ -40,7 +42,8 @@ impl Session {
                 }
             }
         });
-        Self { child, keyboard: File::from(pty.master), terminal: pty.slave, output, seen: String::new() }
+        let emulator = vt100::Parser::new(24.try_into().unwrap(), 80.try_into().unwrap(), 0);
+        Self { child, keyboard: File::from(pty.master), terminal: pty.slave, output, seen: String::new(), emulator }
     }
 
     pub(crate) fn press(&mut self, keys: &[u8]) {
@@ -55,14 +58,46 @@ impl Session {
     /// Waits until `search` finds something in the output so far.
     #[track_caller]
     pub(crate) fn finds<T>(&mut self, what: &str, mut search: impl FnMut(&str) -> Option<T>) -> T {
+        self.reads_until(what, |session| search(&session.seen))
+    }
+
+    /// Waits until the emulated screen meets a condition.
+    #[track_caller]
+    pub(crate) fn screen_has(&mut self, what: &str, check: impl Fn(&vt100::Screen) -> bool) {
+        self.reads_until(what, |session| check(session.emulator.screen()).then_some(()));
+    }
+
+    /// Waits until the emulated screen shows all texts at once.
+    #[track_caller]
+    pub(crate) fn shows(&mut self, texts: &[&str]) {
+        self.screen_has(&texts.join(" | "), |screen| texts.iter().all(|text| screen.contents().contains(text)));
+    }
+
+    /// Changes the size of the terminal, and tells the command.
+    pub(crate) fn resize(&mut self, columns: u16, rows: u16) {
+        let size = rustix::termios::Winsize { ws_col: columns, ws_row: rows, ws_xpixel: 0, ws_ypixel: 0 };
+        rustix::termios::tcsetwinsize(&self.terminal, size).unwrap();
+        self.emulator.screen_mut().set_size(rows.try_into().unwrap(), columns.try_into().unwrap());
+        // The system sends this signal only to processes that the terminal controls.
+        super::signal(&self.child, nix::sys::signal::Signal::SIGWINCH);
+    }
+
+    #[track_caller]
+    fn reads_until<T>(&mut self, what: &str, mut search: impl FnMut(&Self) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(found) = search(&self.seen) {
+            if let Some(found) = search(self) {
                 return found;
             }
             match self.output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(chunk) => self.seen.push_str(&String::from_utf8_lossy(&chunk)),
-                Err(error) => panic!("no {what:?} in the output ({error}): {:?}", self.seen),
+                Ok(chunk) => {
+                    self.seen.push_str(&String::from_utf8_lossy(&chunk));
+                    self.emulator.process(&chunk);
+                }
+                Err(error) => {
+                    let screen = self.emulator.screen().contents();
+                    panic!("no {what:?} in the output ({error}): {:?}\nThe screen:\n{screen}", self.seen)
+                }
             }
         }
     }

@@ -39,6 +39,12 @@ fn state_reason(queued: &QueuedView) -> String {
 
 /// Formats the transfers to each node, and the nodes that did not answer.
 pub(super) fn queues(views: &[NodeTransfersView]) -> String {
+    let is_idle = views.iter().all(|view| view.transfers.is_empty() && view.silent.is_none());
+    if is_idle { "no transfers\n".to_owned() } else { table(views).render() }
+}
+
+/// Returns a table with, for each node, one row for each transfer, and then one if the node did not answer.
+pub(in crate::cli) fn table(views: &[NodeTransfersView]) -> Table {
     let mut table =
         Table::new(&["NODE", "IMAGE", "FOR", "STATE", "DONE", "OF", "REUSED", "RATE", "LEFT", "FROM", "WHY"]);
     table.may_drop(&["REUSED", "OF", "FROM", "FOR"]);
@@ -69,8 +75,7 @@ pub(super) fn queues(views: &[NodeTransfersView]) -> String {
             table.row([&view.node, &"", &"", &"unknown", &"", &"", &"", &"", &"", &"", silent]);
         }
     }
-    let is_idle = views.iter().all(|view| view.transfers.is_empty() && view.silent.is_none());
-    if is_idle { "no transfers\n".to_owned() } else { table.render() }
+    table
 }
 
 /// Formats the bytes that each node has sent and received.

@@ -50,10 +50,14 @@ const STATE_CHECKS: usize = 3;
 const STATE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Reason why the console ended.
-enum End {
+pub(in crate::cli) enum End {
+    /// The user pressed Ctrl-], or the terminal is gone.
     Left,
+    /// The other end closed the connection.
     Disconnected,
+    /// A piped input has ended, and the guest has had time to answer.
     InputAnswered,
+    /// A signal asks the process to end.
     Signal,
 }
 
@@ -66,30 +70,37 @@ pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
     let client = console.client().clone();
     let is_terminal = io::stdin().is_terminal();
     if is_terminal {
-        output::note(&format!("This is the console of vm {name}. Ctrl-] leaves it. Press Enter to see a prompt."));
+        output::note(&greeting(name));
     }
     let raw = if is_terminal { Some(RawTerminal::enter()?) } else { None };
-    let end = exchange(console, is_terminal).await;
+    let end = exchange(console, Keyboard::start(is_terminal)?).await;
     drop(raw);
     if is_terminal {
         output::note("");
     }
     match end? {
         End::Left | End::InputAnswered => Ok(()),
-        End::Disconnected => {
-            let found = tokio::time::timeout(REASON_TIMEOUT, why_closed(&client, name)).await;
-            let (exit, why) = found.unwrap_or_else(|_| (Exit::Unreachable, "the vm's state is unknown".to_owned()));
-            let failure = Failure::new(exit, format!("the console of vm {name} was closed: {why}"));
-            let next_step = match exit {
-                Exit::NotFound => "`blixard events` shows what happened to it".to_owned(),
-                _ => format!(
-                    "`blixard vm console {name}` opens it again while the vm runs, `blixard vm logs {name}` shows its output"
-                ),
-            };
-            Err(failure.next_step(next_step).into())
-        }
+        End::Disconnected => Err(closed(&client, name).await.into()),
         End::Signal => Err(Failure::new(Exit::Interrupted, "a signal ended the console").into()),
     }
+}
+
+/// Returns the line that a terminal shows before the guest's output.
+pub(in crate::cli) fn greeting(name: &VmName) -> String {
+    format!("This is the console of vm {name}. Ctrl-] leaves it. Press Enter to see a prompt.")
+}
+
+/// Returns the failure for a console that the other end has closed.
+pub(in crate::cli) async fn closed(client: &Client, name: &VmName) -> Failure {
+    let found = tokio::time::timeout(REASON_TIMEOUT, why_closed(client, name)).await;
+    let (exit, why) = found.unwrap_or_else(|_| (Exit::Unreachable, "the vm's state is unknown".to_owned()));
+    let next_step = match exit {
+        Exit::NotFound => "`blixard events` shows what happened to it".to_owned(),
+        _ => format!(
+            "`blixard vm console {name}` opens it again while the vm runs, `blixard vm logs {name}` shows its output"
+        ),
+    };
+    Failure::new(exit, format!("the console of vm {name} was closed: {why}")).next_step(next_step)
 }
 
 /// Returns why a console was closed by the other end.
@@ -117,11 +128,13 @@ async fn why_closed(client: &Client, name: &VmName) -> (Exit, String) {
     }
 }
 
-async fn exchange(
+/// Copies keys to the console, and its output to standard output, until it ends.
+pub(in crate::cli) async fn exchange(
     console: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin,
-    is_terminal: bool,
+    mut keyboard: Keyboard,
 ) -> anyhow::Result<End> {
-    // Handles signals before the first key is read. Otherwise a signal could end the process while the terminal is in
+    let is_terminal = keyboard.is_terminal;
+    // Handles signals before the first key is sent. Otherwise a signal could end the process while the terminal is in
     // raw mode.
     let mut signals = [
         signal(SignalKind::interrupt())?,
@@ -131,7 +144,6 @@ async fn exchange(
     ];
     let [interrupt, terminate, hangup, quit] = &mut signals;
     let mut screen = Screen::start(io::stdout(), SCREEN_BYTES_MAX)?;
-    let mut keyboard = Keyboard::start(is_terminal)?;
     let (mut reader, mut writer) = tokio::io::split(console);
     let mut received = vec![0; CHUNK_BYTES];
     let mut input_ended: Option<Instant> = None;
@@ -174,7 +186,8 @@ async fn exchange(
 
 /// Input of the user. A thread reads it, because asynchronous reads of standard input do not work for every kind of
 /// input.
-struct Keyboard {
+pub(in crate::cli) struct Keyboard {
+    is_terminal: bool,
     keys: mpsc::Receiver<Vec<u8>>,
     left: oneshot::Receiver<()>,
 }
@@ -185,8 +198,31 @@ impl Keyboard {
         let (leave, left) = oneshot::channel();
         let thread = std::thread::Builder::new().name("keyboard".to_owned());
         thread.spawn(move || read_keys(io::stdin(), is_terminal, &send, leave)).context("start a thread")?;
-        Ok(Self { keys, left })
+        Ok(Self { is_terminal, keys, left })
     }
+
+    /// Returns a keyboard for a caller that reads the terminal itself, and a future that passes its `input` on. The
+    /// future takes no more input after Ctrl-].
+    pub(in crate::cli) fn fed_from(input: &mut mpsc::Receiver<Vec<u8>>) -> (Self, impl Future<Output = ()>) {
+        let (send, keys) = mpsc::channel(KEYS_MAX);
+        let (leave, left) = oneshot::channel();
+        let feed = async move {
+            while input.recv().await.is_some_and(|keys| pass_typed(&keys, &send)) {}
+            // The receiver is gone only if the console has ended already.
+            let _ = leave.send(());
+        };
+        (Self { is_terminal: true, keys, left }, feed)
+    }
+}
+
+/// Passes on keys from a terminal. Returns false if they contain Ctrl-].
+fn pass_typed(keys: &[u8], send: &mpsc::Sender<Vec<u8>>) -> bool {
+    let stays = !keys.contains(&LEAVE_KEY);
+    if stays {
+        // Blocking here would delay the detection of Ctrl-].
+        let _ = send.try_send(keys.to_vec());
+    }
+    stays
 }
 
 fn read_keys(mut input: impl Read, is_terminal: bool, send: &mpsc::Sender<Vec<u8>>, leave: oneshot::Sender<()>) {
@@ -200,13 +236,11 @@ fn read_keys(mut input: impl Read, is_terminal: bool, send: &mpsc::Sender<Vec<u8
         };
         let keys = &chunk[..count];
         if is_terminal {
-            if keys.contains(&LEAVE_KEY) {
+            if !pass_typed(keys, send) {
                 // The receiver is gone only if the console has ended already.
                 let _ = leave.send(());
                 return;
             }
-            // Blocking here would delay the detection of Ctrl-].
-            let _ = send.try_send(keys.to_vec());
         } else if send.blocking_send(keys.to_vec()).is_err() {
             return;
         }

@@ -1,7 +1,7 @@
 //! `blixard vm`: create, run and watch virtual machines.
 
 mod arguments;
-mod console;
+pub(super) mod console;
 mod create;
 mod explain;
 mod log_reader;
@@ -13,11 +13,11 @@ mod seed_file;
 mod set;
 pub(super) mod ssh;
 mod ssh_keys;
-mod terminal;
-mod text;
+pub(super) mod terminal;
+pub(super) mod text;
 mod tunnel;
 mod user_data;
-mod wait;
+pub(super) mod wait;
 
 use blixard_api::{Client, ExplainView, VmView};
 use blixard_core::{NodeId, VmId, VmName};

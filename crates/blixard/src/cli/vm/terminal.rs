@@ -8,7 +8,7 @@ use nix::sys::termios::{self, SetArg, Termios};
 
 /// Terminal in raw mode, which passes every key to the guest. Dropping this value restores the previous mode, also
 /// after a panic.
-pub(super) struct RawTerminal {
+pub(in crate::cli) struct RawTerminal {
     before: Termios,
 }
 
@@ -17,7 +17,7 @@ impl RawTerminal {
     ///
     /// # Errors
     /// Fails when the mode cannot be read or set.
-    pub(super) fn enter() -> anyhow::Result<Self> {
+    pub(in crate::cli) fn enter() -> anyhow::Result<Self> {
         let stdin = io::stdin();
         let before = termios::tcgetattr(stdin.as_fd()).context("read the terminal's mode")?;
         let mut raw = before.clone();

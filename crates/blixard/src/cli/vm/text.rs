@@ -6,7 +6,7 @@ use blixard_core::{Firmware, Power, RestartPolicy};
 use super::super::output::{self, Table};
 
 /// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
-pub(super) fn progress(view: &VmView, speed: Option<u64>) -> String {
+pub(in crate::cli) fn progress(view: &VmView, speed: Option<u64>) -> String {
     let mut text = format!("{}{}", view.phase, on_node(view));
     if let Some(transfer) = view.live.as_ref().and_then(|live| live.transfer.as_ref()) {
         text.push_str(&format!(", image {}", transfer_text(transfer)));
@@ -44,7 +44,7 @@ fn transfer_text(transfer: &TransferView) -> String {
 }
 
 /// Describes the result of a request.
-pub(super) fn outcome(view: &VmView) -> String {
+pub(in crate::cli) fn outcome(view: &VmView) -> String {
     let name = output::clean(view.name.as_str());
     let place = on_node(view);
     match view.desired.power {
@@ -56,6 +56,11 @@ pub(super) fn outcome(view: &VmView) -> String {
 
 /// Formats all details of a vm.
 pub(super) fn status(view: &VmView) -> String {
+    details(view).render()
+}
+
+/// Returns the details of a vm as names and values.
+pub(in crate::cli) fn details(view: &VmView) -> Table {
     let mut table = Table::of_pairs();
     table.row([&"name", &view.name]);
     table.row([&"id", &view.id]);
@@ -104,7 +109,7 @@ pub(super) fn status(view: &VmView) -> String {
         }
     }
     table.row([&"created", &format!("{} ago", output::age(view.created_at))]);
-    table.render()
+    table
 }
 
 fn optional_rows(table: &mut Table, view: &VmView) {
@@ -169,6 +174,11 @@ fn disk_text(view: &VmView) -> String {
 
 /// Formats the vms as a table.
 pub(super) fn list(vms: &[VmView]) -> String {
+    table(vms).render()
+}
+
+/// Returns a table with one row for each vm.
+pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
     let mut table =
         Table::new(&["NAME", "STATE", "NODE", "IMAGE", "VCPUS", "MEMORY", "DISK", "PORTS", "AGE", "ADDRESS", "REASON"]);
     table.may_drop(&["DISK", "VCPUS", "AGE", "IMAGE", "MEMORY", "PORTS"]);
@@ -187,11 +197,11 @@ pub(super) fn list(vms: &[VmView]) -> String {
             &vm.reason.as_deref().unwrap_or_default(),
         ]);
     }
-    table.render()
+    table
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(in crate::cli) mod tests {
     use blixard_api::{LiveView, PrivilegesView};
     use blixard_core::{Desired, ImageId, NodeId, UnixMs, VmId};
 

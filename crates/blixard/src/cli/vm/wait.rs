@@ -21,7 +21,7 @@ const UNKNOWN_MAX: Duration = Duration::from_secs(5);
 
 /// State to wait for.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Goal {
+pub(in crate::cli) enum Goal {
     /// The state that this request asked for.
     Settled(Desired),
     /// The vm is deleted.
@@ -30,7 +30,7 @@ pub(super) enum Goal {
 
 /// Meaning of a view for a goal.
 #[derive(Debug, PartialEq, Eq)]
-enum WaitOutcome {
+pub(in crate::cli) enum WaitOutcome {
     /// The goal is not reached yet.
     Wait,
     /// The goal is reached.
@@ -45,7 +45,8 @@ fn order(desired: &Desired) -> (bool, u64, bool) {
     (desired.deleting, desired.run, desired.power == Power::Off)
 }
 
-fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
+/// Compares a view with the goal.
+pub(in crate::cli) fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
     let Goal::Settled(asked) = goal else { return WaitOutcome::Wait };
     let desired = &view.desired;
     if order(desired) < order(&asked) {

@@ -1,0 +1,227 @@
+//! Background tasks that keep the dashboard's data current.
+//!
+//! Each event makes the feed read the cluster's status at once. The loss of the majority causes no event, and neither
+//! do some changes of vms, so the feed also reads the status at an interval. It lists the vms only when the status
+//! shows a change. Transfers have no stream: they are read only while they are on the screen.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::{Client, ClientError, ClusterView, EventFilter, EventView, NodeTransfersView, VmView};
+use futures::StreamExt;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+/// Interval at which the status is read without an event.
+const STATUS_INTERVAL: Duration = Duration::from_secs(3);
+/// Shortest pause between two reads of the status. A burst of events causes one read.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// Time after which the user is told that a read is unanswered.
+const SLOW_AFTER: Duration = Duration::from_secs(5);
+/// Interval at which transfers are read. Nodes measure rates equally often.
+const TRANSFERS_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest and longest wait before a retry.
+const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Most events in one update.
+const EVENTS_AT_ONCE_MAX: usize = 1000;
+/// Updates that may wait for the dashboard. The tasks pause when the queue is full, as during a console.
+const UPDATES_MAX: usize = 8;
+
+/// New data, or the reason why there is none.
+#[derive(Debug)]
+pub(super) enum Update {
+    /// The status, and the vms if they may have changed.
+    Cluster(Box<ClusterView>, Option<Vec<VmView>>),
+    /// No node answers with the status.
+    Disconnected(String),
+    /// New events, oldest first.
+    Events(Result<Vec<EventView>, String>),
+    Transfers(Result<Vec<NodeTransfersView>, String>),
+}
+
+/// Data that is read only while the screen shows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Focus {
+    #[default]
+    None,
+    Transfers,
+}
+
+/// Handle of the tasks. Dropping it ends them.
+pub(super) struct Feed {
+    pub(super) updates: mpsc::Receiver<Update>,
+    client: watch::Receiver<Client>,
+    focus: watch::Sender<Focus>,
+    _tasks: JoinSet<()>,
+}
+
+impl Feed {
+    /// Starts the tasks. The client should know all members.
+    pub(super) fn start(client: Client) -> Self {
+        let (send, updates) = mpsc::channel(UPDATES_MAX);
+        let (switch, client) = watch::channel(client);
+        let (focus, focused) = watch::channel(Focus::default());
+        let (changed, mut tasks) = (Arc::new(Notify::new()), JoinSet::new());
+        tasks.spawn(follow_status(switch, changed.clone(), send.clone()));
+        tasks.spawn(follow_events(client.clone(), changed, send.clone()));
+        tasks.spawn(follow_focus(client.clone(), focused, send));
+        Self { updates, client, focus, _tasks: tasks }
+    }
+
+    /// Returns a client that prefers the node which the feed uses.
+    pub(super) fn client(&self) -> Client {
+        self.client.borrow().clone()
+    }
+
+    /// Sets the data that the screen shows.
+    pub(super) fn focus_on(&self, focus: Focus) {
+        if *self.focus.borrow() != focus {
+            self.focus.send_replace(focus);
+        }
+    }
+}
+
+/// Returns the wait after this number of failures in a row.
+fn backoff(failures: u32) -> Duration {
+    let (min, max) = RETRY_WAITS;
+    min.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(max)
+}
+
+fn reason(error: ClientError) -> String {
+    format!("{:#}", anyhow::Error::from(error))
+}
+
+/// Returns true if the list of vms may differ between the two. It depends on the log, and on the nodes that answer.
+fn vms_may_differ(before: &ClusterView, now: &ClusterView) -> bool {
+    let states = |view: &ClusterView| view.nodes.iter().map(|node| node.state).collect::<Vec<_>>();
+    (before.applied, before.leader) != (now.applied, now.leader) || states(before) != states(now)
+}
+
+/// Reads the status, and the vms if necessary. Both come from the node's own replica, so they need no leader.
+async fn read_status(
+    client: &Client,
+    before: Option<&ClusterView>,
+) -> Result<(ClusterView, Option<Vec<VmView>>), ClientError> {
+    let cluster = client.cluster(true).await?;
+    let is_changed = before.is_none_or(|before| vms_may_differ(before, &cluster));
+    Ok((cluster, if is_changed { Some(client.vms(true).await?) } else { None }))
+}
+
+async fn follow_status(switch: watch::Sender<Client>, changed: Arc<Notify>, send: mpsc::Sender<Update>) {
+    let (mut before, mut failures) = (None, 0);
+    while !send.is_closed() {
+        let (mut client, begun) = (switch.borrow().clone(), Instant::now());
+        let answer = {
+            let mut read = std::pin::pin!(read_status(&client, before.as_ref()));
+            match tokio::time::timeout(SLOW_AFTER, &mut read).await {
+                Ok(answer) => answer,
+                Err(_) => {
+                    if failures == 0 {
+                        let why = format!("no answer within {} s", SLOW_AFTER.as_secs());
+                        let _ = send.send(Update::Disconnected(why)).await;
+                    }
+                    read.await
+                }
+            }
+        };
+        let (cluster, vms) = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                failures += 1;
+                let _ = send.send(Update::Disconnected(reason(error))).await;
+                sleep(backoff(failures)).await;
+                continue;
+            }
+        };
+        // A slow answer lengthens the pause, so that a busy cluster is not read all the time.
+        let pause = begun.elapsed().clamp(PAUSE_MIN, STATUS_INTERVAL);
+        let _ = send.send(Update::Cluster(Box::new(cluster.clone()), vms)).await;
+        let has_new_members = before.as_ref().is_some_and(|before| before.nodes.len() < cluster.nodes.len());
+        if cluster.leader.is_none() {
+            // This node may be the only one that is cut off.
+            client.switch_node().await;
+            switch.send_replace(client);
+        } else if has_new_members && let Ok(members) = client.with_members().await {
+            switch.send_replace(members);
+        }
+        (before, failures) = (Some(cluster), 0);
+        sleep(pause).await;
+        let _ = tokio::time::timeout(STATUS_INTERVAL.saturating_sub(pause), changed.notified()).await;
+    }
+}
+
+/// Follows the events. Their numbers are the same on all nodes, so a new stream continues where the last one ended.
+async fn follow_events(mut clients: watch::Receiver<Client>, changed: Arc<Notify>, send: mpsc::Sender<Update>) {
+    let (mut after, mut failures) = (0, 0);
+    while !send.is_closed() {
+        let client = clients.borrow_and_update().clone();
+        match client.watch_events(&EventFilter::default(), after).await {
+            Ok(events) => {
+                let _ = send.send(Update::Events(Ok(Vec::new()))).await;
+                // A node that is cut off keeps the stream open but gets no events, so the stream ends with a switch.
+                let mut chunks = std::pin::pin!(events.take_until(clients.changed()).ready_chunks(EVENTS_AT_ONCE_MAX));
+                while let Some(chunk) = chunks.next().await {
+                    let events: Vec<EventView> = chunk.into_iter().map_while(Result::ok).collect();
+                    let Some(last) = events.last() else { break };
+                    (after, failures) = (last.number, 0);
+                    changed.notify_one();
+                    let _ = send.send(Update::Events(Ok(events))).await;
+                }
+                // The node may be gone.
+                changed.notify_one();
+            }
+            Err(error) => drop(send.send(Update::Events(Err(reason(error)))).await),
+        }
+        failures += 1;
+        sleep(backoff(failures)).await;
+    }
+}
+
+async fn follow_focus(clients: watch::Receiver<Client>, mut focus: watch::Receiver<Focus>, send: mpsc::Sender<Update>) {
+    loop {
+        let focused = focus.borrow_and_update().clone();
+        tokio::select! {
+            () = poll(&clients, &focused, &send) => {}
+            changed = focus.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Reads the data of a focus at its interval, until the caller cancels it.
+async fn poll(clients: &watch::Receiver<Client>, focus: &Focus, send: &mpsc::Sender<Update>) {
+    let mut failures = 0;
+    loop {
+        let client = clients.borrow().clone();
+        let (update, interval) = match focus {
+            Focus::None => return std::future::pending().await,
+            Focus::Transfers => (Update::Transfers(client.transfers().await.map_err(reason)), TRANSFERS_INTERVAL),
+        };
+        failures = if matches!(update, Update::Transfers(Err(_))) { failures + 1 } else { 0 };
+        let _ = send.send(update).await;
+        sleep(if failures == 0 { interval } else { backoff(failures) }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::status::tests::cluster;
+    use super::*;
+
+    #[test]
+    fn retries_slow_down_to_a_limit() {
+        let waits = [1, 2, 3, 5, 6, u32::MAX].map(|failures| backoff(failures).as_millis());
+        assert_eq!(waits, [500, 1000, 2000, 8000, 8000, 8000]);
+    }
+
+    #[test]
+    fn vms_are_listed_only_after_a_change() {
+        let before = cluster(3, &[]);
+        let mut same = before.clone();
+        same.nodes[1].last_contact_ms = Some(90);
+        assert!(!vms_may_differ(&before, &same));
+        assert!(vms_may_differ(&before, &ClusterView { applied: before.applied + 1, ..same.clone() }));
+        assert!(vms_may_differ(&before, &ClusterView { leader: None, ..same }));
+        assert!(vms_may_differ(&before, &cluster(3, &[2])));
+    }
+}

@@ -1,0 +1,80 @@
+//! The dashboard in a terminal. An emulator turns its output into the screen that a user would see.
+
+use crate::program::session::Session;
+use crate::test_node::{TestEnv, terminate};
+
+fn start(env: &TestEnv, address: &str) -> Session {
+    let mut command = env.command(&["top", "--addr", address]);
+    command.env("TERM", "xterm").env("NO_COLOR", "1");
+    Session::start_command(command)
+}
+
+#[track_caller]
+fn restores_the_terminal(mut top: Session, code: i32) {
+    top.screen_has("the normal screen", |screen| {
+        !screen.alternate_screen() && !screen.hide_cursor() && !screen.bracketed_paste()
+    });
+    top.ends_with(code);
+}
+
+#[test]
+fn the_dashboard_follows_and_changes_the_cluster() {
+    let env = TestEnv::new();
+    let mut node = env.node();
+    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)]).ends_with(0);
+    let mut top = start(&env, &node.address);
+    top.shows(&["1 of 1 voters reachable", "no vms"]);
+
+    env.run(&["vm", "create", "db", "--image", "tiny"]).ends_with(0);
+    env.run(&["vm", "create", "web", "--image", "tiny"]).ends_with(0);
+    top.shows(&["2: 2 running", "> db "]);
+    top.press(b"/web\rx");
+    top.shows(&["$ blixard vm stop web", "Stop vm web?"]);
+    top.press(b"y");
+    top.shows(&["vm web is stopped on node 1", "1 running, 1 stopped"]);
+    assert_eq!(env.run(&["vm", "status", "web", "-o", "json"]).json()["phase"], "stopped");
+    top.press(b"c");
+    top.shows(&["$ blixard vm console web", "error: "]);
+    top.press(b"s");
+    top.shows(&["$ blixard vm start web", "vm web is running on node 1"]);
+
+    top.press(b"c");
+    top.shows(&["Ctrl-] leaves it", "ready"]);
+    top.press(b"quick knock\r");
+    top.shows(&["quick knock"]);
+    top.press(b"\x1d");
+    top.shows(&["you have left the console", "> web "]);
+    // The next key after a console that the other end has closed belongs to the dashboard.
+    top.press(b"c");
+    top.screen_has("the console", |screen| !screen.alternate_screen());
+    env.run(&["vm", "stop", "web", "--force"]).ends_with(0);
+    top.shows(&["the console of vm web was closed"]);
+    top.press(b"4");
+    top.shows(&["[4 events]", "vm stopped"]);
+    top.press(b"3");
+    top.shows(&["no transfers"]);
+
+    top.press(b"2");
+    top.resize(140, 40);
+    top.screen_has("the larger screen", |screen| {
+        screen.contents().contains("zone=here") && screen.rows(0, 140).nth(39).unwrap().contains("q quit")
+    });
+
+    let mut other = start(&env, &node.address);
+    other.shows(&["> db "]);
+    terminate(&other.child);
+    restores_the_terminal(other, 130);
+
+    node.stop();
+    top.shows(&["Not connected; retrying"]);
+    top.press(b"1s?");
+    top.shows(&["reverse the order"]);
+    top.press(b"\x03");
+    restores_the_terminal(top, 0);
+}
+
+#[test]
+fn the_dashboard_needs_a_terminal() {
+    let refused = TestEnv::new().run(&["top"]).ends_with(2);
+    assert!(refused.stderr.contains("needs a terminal") && refused.stdout.is_empty(), "{refused:?}");
+}
