@@ -25,9 +25,11 @@ use super::state::{Dashboard, Mode, Progress, TABS, Tab, console_command, power_
 /// Smallest screen, in columns and rows.
 const SIZE_MIN: (u16, u16) = (40, 12);
 /// Most lines of a notice or a result.
-const WRAPPED_LINES_MAX: usize = 3;
+const WRAPPED_LINES_MAX: usize = 4;
 /// Mark of the selected row, for terminals without reversed text.
 const SELECTED: &str = "> ";
+/// Width of the names in the summary.
+const SUMMARY_NAME_WIDTH: usize = 8;
 /// Width of the names in the help and the details.
 const NAME_WIDTH: usize = 18;
 
@@ -56,7 +58,7 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
         put(wrap(&text, width).into_iter().map(Line::from), area, &mut frame);
         return frame;
     }
-    let mut top = summary(dashboard);
+    let mut top = summary(dashboard, width);
     if let Some(notice) = dashboard.notice() {
         top.extend(wrapped(&notice, width, Style::new().red().bold().reversed()));
     }
@@ -79,7 +81,7 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
 }
 
 /// Removes rows from the top of an area, and returns them.
-pub(super) fn take_top(area: &mut Rect, rows: usize) -> Rect {
+fn take_top(area: &mut Rect, rows: usize) -> Rect {
     let top = Rect { height: area.height.min(u16::try_from(rows).unwrap_or(u16::MAX)), ..*area };
     (area.y, area.height) = (area.y + top.height, area.height - top.height);
     top
@@ -157,30 +159,32 @@ fn quorum_style(cluster: &ClusterView) -> Style {
     }
 }
 
-fn summary(dashboard: &Dashboard) -> Vec<Line<'static>> {
+fn summary(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
     let Some(cluster) = &dashboard.cluster else { return vec![Line::from("blixard top".bold())] };
     let line = |name: &str, values: Vec<Span<'static>>| {
-        Line::from_iter([format!("{name:8}").bold()].into_iter().chain(values))
+        Line::from_iter([format!("{name:SUMMARY_NAME_WIDTH$}").bold()].into_iter().chain(values))
     };
     let leader = cluster.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader node {leader}"));
     let identity = format!("{}, {leader}, seen by node {}", cluster.cluster_id.short(), cluster.seen_by);
-    let quorum = match dashboard.disconnected {
-        Some(_) => "unknown".yellow(),
-        None => Span::styled(output::clean(&cluster.margin), quorum_style(cluster)),
+    let (margin, style) = match dashboard.disconnected {
+        Some(_) => ("unknown".to_owned(), Style::new().yellow()),
+        None => (output::clean(&cluster.margin), quorum_style(cluster)),
     };
+    let margin = ["quorum", ""].into_iter().zip(wrap(&margin, width - SUMMARY_NAME_WIDTH));
     let mut vms = vec![Span::from(dashboard.vms.len().to_string())];
     for (at, (phase, count)) in status::count(dashboard.vms.iter().map(|vm| vm.phase.as_str())).into_iter().enumerate()
     {
         vms.push(Span::from(if at == 0 { ": " } else { ", " }));
         vms.push(Span::styled(format!("{count} {}", output::clean(phase)), state_style(phase)));
     }
-    vec![
-        line("cluster", vec![identity.into()]),
-        line("quorum", vec![quorum]),
+    let mut lines = vec![line("cluster", vec![identity.into()])];
+    lines.extend(margin.map(|(name, text)| line(name, vec![Span::styled(text, style)])));
+    lines.extend([
         line("nodes", vec![status::nodes_text(cluster).into()]),
         line("vms", vms),
         line("in use", vec![status::use_text(cluster).into()]),
-    ]
+    ]);
+    lines
 }
 
 fn tabs(dashboard: &mut Dashboard) -> Block<'static> {
