@@ -55,6 +55,7 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     top.shows(&["no transfers"]);
 
     top.press(b"2");
+    top.shows(&["node 1, last 1h", "0 to 100 %"]);
     top.resize(140, 40);
     top.screen_has("the larger screen", |screen| {
         screen.contents().contains("zone=here") && screen.rows(0, 140).nth(39).unwrap().contains("q quit")

@@ -4,6 +4,7 @@
 //! summary of the cluster
 //! notice, while the data may be out of date
 //! tabs, and the table, the details or the help
+//! graphs of the selected row
 //! question, or command and result of the last action
 //! keys
 //! ```
@@ -19,11 +20,16 @@ use ratatui::widgets::{Block, Borders, Widget};
 
 use super::super::output::{self, STATE_COLUMN};
 use super::super::{status, vm};
+use super::graphs;
 use super::listing::{GAP, Listing};
 use super::state::{Dashboard, Mode, Progress, TABS, Tab, console_command, power_command};
 
 /// Smallest screen, in columns and rows.
 const SIZE_MIN: (u16, u16) = (40, 12);
+/// Least and most rows of the graphs. Between them, they take a third of the table's area.
+const GRAPH_ROWS: (usize, usize) = (6, 14);
+/// Rows that the table keeps. Graphs are left out if it would have fewer.
+const TABLE_ROWS_MIN: usize = 6;
 /// Most lines of a notice or a result.
 const WRAPPED_LINES_MAX: usize = 4;
 /// Mark of the selected row, for terminals without reversed text.
@@ -41,6 +47,7 @@ const HELP: &[(&str, &str)] = &[
     ("/", "filter: show the rows that contain all words"),
     ("< >", "sort by the previous or the next column"),
     ("r", "reverse the order"),
+    ("t", "show graphs of 1 hour, 6 hours or 2 days, or none"),
     ("s", "start the vm"),
     ("x", "stop the vm, after a question"),
     ("c", "open the vm's console; Ctrl-] returns"),
@@ -68,6 +75,12 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
     put(top, top_area, &mut frame);
     put(bottom, bottom_area, &mut frame);
     tabs(dashboard).render(take_top(&mut rest, 1), &mut frame);
+    let graph_rows = (usize::from(rest.height) / 3).clamp(GRAPH_ROWS.0, GRAPH_ROWS.1);
+    let has_room = usize::from(rest.height) >= graph_rows + TABLE_ROWS_MIN;
+    dashboard.shows_graphs = has_room && !matches!(dashboard.mode, Mode::Help | Mode::Details);
+    if let Some(graphed) = dashboard.graphed().filter(|_| dashboard.shows_graphs) {
+        graphs::draw(&graphed, dashboard.history(&graphed), take_bottom(&mut rest, graph_rows), &mut frame);
+    }
     dashboard.page_rows = usize::from(rest.height.saturating_sub(1)).max(1);
     match dashboard.mode {
         Mode::Help => {

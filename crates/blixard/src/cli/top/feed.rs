@@ -2,16 +2,18 @@
 //!
 //! Each event makes the feed read the cluster's status at once. The loss of the majority causes no event, and neither
 //! do some changes of vms, so the feed also reads the status at an interval. It lists the vms only when the status
-//! shows a change. Transfers have no stream: they are read only while they are on the screen.
+//! shows a change. Transfers and graphs have no stream: they are read only while they are on the screen.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::{Client, ClientError, ClusterView, EventFilter, EventView, NodeTransfersView, VmView};
+use blixard_api::{Client, ClientError, ClusterView, EventFilter, EventView, HistoryView, NodeTransfersView, VmView};
 use futures::StreamExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+
+use super::graphs::{Graphed, Subject};
 
 /// Interval at which the status is read without an event.
 const STATUS_INTERVAL: Duration = Duration::from_secs(3);
@@ -21,6 +23,10 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Interval at which transfers are read. Nodes measure rates equally often.
 const TRANSFERS_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the figures for graphs are read.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(15);
+/// Time for which a focus must last before its data is read. Scrolling through a table causes no requests.
+const FOCUS_DELAY: Duration = Duration::from_millis(200);
 /// Shortest and longest wait before a retry.
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 /// Most events in one update.
@@ -38,6 +44,7 @@ pub(super) enum Update {
     /// New events, oldest first.
     Events(Result<Vec<EventView>, String>),
     Transfers(Result<Vec<NodeTransfersView>, String>),
+    History(Graphed, Result<HistoryView, String>),
 }
 
 /// Data that is read only while the screen shows it.
@@ -46,6 +53,7 @@ pub(super) enum Focus {
     #[default]
     None,
     Transfers,
+    History(Graphed),
 }
 
 /// Handle of the tasks. Dropping it ends them.
@@ -191,13 +199,22 @@ async fn follow_focus(clients: watch::Receiver<Client>, mut focus: watch::Receiv
 /// Reads the data of a focus at its interval, until the caller cancels it.
 async fn poll(clients: &watch::Receiver<Client>, focus: &Focus, send: &mpsc::Sender<Update>) {
     let mut failures = 0;
+    sleep(FOCUS_DELAY).await;
     loop {
         let client = clients.borrow().clone();
         let (update, interval) = match focus {
             Focus::None => return std::future::pending().await,
             Focus::Transfers => (Update::Transfers(client.transfers().await.map_err(reason)), TRANSFERS_INTERVAL),
+            Focus::History(graphed) => {
+                let history = match &graphed.subject {
+                    Subject::Node(node) => client.node_history(*node, graphed.span).await,
+                    Subject::Vm(name) => client.vm_history(name, graphed.span).await,
+                };
+                (Update::History(graphed.clone(), history.map_err(reason)), HISTORY_INTERVAL)
+            }
         };
-        failures = if matches!(update, Update::Transfers(Err(_))) { failures + 1 } else { 0 };
+        let has_failed = matches!(update, Update::Transfers(Err(_)) | Update::History(_, Err(_)));
+        failures = if has_failed { failures + 1 } else { 0 };
         let _ = send.send(update).await;
         sleep(if failures == 0 { interval } else { backoff(failures) }).await;
     }

@@ -142,7 +142,7 @@ impl Listing {
         self.rows = rows.filter(|row| row.matches(&filter)).collect();
         self.rows.sort_by(|a, b| {
             let order = match (a.quantity, b.quantity) {
-                (None, None) => a.cells[column].cmp(&b.cells[column]),
+                (None, None) => natural(&a.cells[column]).cmp(&natural(&b.cells[column])),
                 (a, b) => a.cmp(&b),
             };
             if self.is_descending { order.reverse() } else { order }
@@ -198,6 +198,11 @@ impl Listing {
         }
         columns
     }
+}
+
+/// Returns a key that sorts a number at the end of a text by value, so that `web-2` comes before `web-10`.
+fn natural(text: &str) -> (&str, usize, &str) {
+    (text.trim_end_matches(|c: char| c.is_ascii_digit()), text.len(), text)
 }
 
 impl Row {

@@ -10,6 +10,7 @@
 
 mod draw;
 mod feed;
+mod graphs;
 mod keys;
 mod listing;
 mod paint;

@@ -1,6 +1,6 @@
 //! State of the dashboard. Keys and updates change it. It does no I/O: it returns effects for the caller.
 
-use blixard_api::{ClusterView, EventView, NodeTransfersView, VmView};
+use blixard_api::{ClusterView, EventView, HistoryView, NodeTransfersView, VmView};
 use blixard_core::{Desired, Power, VmId, VmName};
 use blixard_node::without_tickets;
 
@@ -8,6 +8,7 @@ use super::super::output;
 use super::super::vm::text;
 use super::super::vm::wait::{Goal, WaitOutcome, evaluate};
 use super::feed::{Focus, Update};
+use super::graphs::{Graphed, SPANS, Subject};
 use super::keys::Key;
 use super::listing::{Listing, RowId};
 use crate::failure::next_step_of;
@@ -86,6 +87,11 @@ pub(super) struct Dashboard {
     pub(super) page_rows: usize,
     /// First visible line of the help or the details.
     pub(super) text_scroll: usize,
+    /// True if the last frame had room for graphs.
+    pub(super) shows_graphs: bool,
+    /// Index into [`SPANS`]. Beyond its end, graphs are hidden.
+    span: usize,
+    history: Option<(Graphed, Result<HistoryView, String>)>,
     listings: [Listing; TABS.len()],
     /// True if the rows of the current tab are older than the data or the user's choices.
     is_outdated: bool,
@@ -125,6 +131,9 @@ impl Dashboard {
             message: None,
             page_rows: 1,
             text_scroll: 0,
+            shows_graphs: false,
+            span: 0,
+            history: None,
             listings,
             is_outdated: true,
             awaited: Vec::new(),
@@ -184,7 +193,29 @@ impl Dashboard {
 
     /// Returns the data that the feed has to read for the current screen.
     pub(super) fn focus(&mut self) -> Focus {
-        if self.tab == Tab::Transfers { Focus::Transfers } else { Focus::None }
+        match self.graphed() {
+            Some(graphed) if self.shows_graphs => Focus::History(graphed),
+            _ if self.tab == Tab::Transfers => Focus::Transfers,
+            _ => Focus::None,
+        }
+    }
+
+    /// Returns the graphs of the selected row, if it has some and the user has not hidden them.
+    pub(super) fn graphed(&mut self) -> Option<Graphed> {
+        let span = *SPANS.get(self.span)?;
+        let (subject, memory_mib) = if let RowId::Node(id) = self.listing().selected_row()?.id {
+            let node = self.cluster.as_ref()?.nodes.iter().find(|node| node.id == id)?;
+            (Subject::Node(id), node.capacity.memory_mib)
+        } else {
+            let vm = self.selected_vm()?;
+            (Subject::Vm(vm.name.clone()), vm.memory_mib)
+        };
+        Some(Graphed { subject, span, memory_mib })
+    }
+
+    /// Returns the figures for these graphs, if they have arrived.
+    pub(super) fn history(&self, graphed: &Graphed) -> Option<&Result<HistoryView, String>> {
+        self.history.as_ref().filter(|(read, _)| read == graphed).map(|(_, history)| history)
     }
 
     /// Takes new data.
@@ -206,6 +237,7 @@ impl Dashboard {
             }
             Update::Events(Err(why)) => self.events_problem = Some(safe(&why)),
             Update::Transfers(transfers) => self.transfers = Some(transfers),
+            Update::History(graphed, history) => self.history = Some((graphed, history.map_err(|why| safe(&why)))),
         }
     }
 
@@ -305,6 +337,7 @@ impl Dashboard {
                 let columns = listing.head.len();
                 listing.sort_column = (listing.sort_column + if arrow == '>' { 1 } else { columns - 1 }) % columns;
             }),
+            Key::Char('t') => self.span = (self.span + 1) % (SPANS.len() + 1),
             Key::Char('s') => {
                 let name = self.selected_vm()?.name.clone();
                 return Some(self.set_power(name, Power::On));

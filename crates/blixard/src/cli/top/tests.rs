@@ -7,6 +7,7 @@ use ratatui::layout::Rect;
 use super::super::status::tests::cluster;
 use super::super::vm::text::tests::view;
 use super::feed::{Focus, Update};
+use super::graphs::tests::history;
 use super::*;
 use crate::failure::Failure;
 
@@ -92,6 +93,14 @@ fn quantities_sort_by_value() {
 }
 
 #[test]
+fn numbered_names_sort_by_their_number() {
+    let mut dashboard = Dashboard::new();
+    let numbered = |number| VmView { name: format!("web-{number}").parse().expect("a name"), ..vm(number, "running") };
+    dashboard.update(with_vms(vec![numbered(10), numbered(2)]));
+    shows(&mut dashboard, &["> web-2 "]);
+}
+
+#[test]
 fn a_filter_needs_all_words_and_takes_command_keys_as_text() {
     let mut dashboard = Dashboard::new();
     let mut described = vm(12, "failed");
@@ -172,6 +181,27 @@ fn transfers_are_read_only_while_they_are_shown() {
 }
 
 #[test]
+fn graphs_belong_to_the_selected_row() {
+    let mut dashboard = dashboard(2);
+    let answer = |dashboard: &mut Dashboard, history| {
+        screen(dashboard);
+        let Focus::History(graphed) = dashboard.focus() else { panic!("no figures are read") };
+        dashboard.update(Update::History(graphed, history));
+    };
+    answer(&mut dashboard, Ok(history(&[(30, 1000), (0, 250)])));
+    shows(&mut dashboard, &["vm vm-0000, last 1h", "cpu 25 %", "memory 128 MiB", "0 to 256 MiB", "█"]);
+    press(&mut dashboard, "j");
+    assert!(!screen(&mut dashboard).contains("cpu 25 %"), "the figures of another vm");
+    answer(&mut dashboard, Err("it is down".to_owned()));
+    shows(&mut dashboard, &["vm vm-0001", "no figures: it is down"]);
+    press(&mut dashboard, "2tt");
+    answer(&mut dashboard, Ok(history(&[(0, 250)])));
+    shows(&mut dashboard, &["node 1, last 2d", "net 3 KiB/s"]);
+    press(&mut dashboard, "t");
+    assert_eq!(dashboard.focus(), Focus::None);
+}
+
+#[test]
 fn every_screen_fits_any_size_and_escapes_control_characters() {
     let hostile = "a\x1b[2J\u{202e}日本語\r\n".repeat(20);
     for keys in ["1", "\r", "?G", "x", "c", "/日本", "2", "2\r", "3", "4", "4\r"] {
@@ -184,6 +214,9 @@ fn every_screen_fits_any_size_and_escapes_control_characters() {
         dashboard.report("blixard".to_owned(), Progress::Failed, &hostile);
         press(&mut dashboard, keys);
         dashboard.update(Update::Transfers(Err(hostile.clone())));
+        if let Some(graphed) = dashboard.graphed() {
+            dashboard.update(Update::History(graphed, Err(hostile.clone())));
+        }
         shows(&mut dashboard, &["quorum  a\\u{1b}[2J\\u{202e}"]);
         dashboard.update(Update::Disconnected(hostile.clone()));
         for (columns, rows) in [(1, 1), (39, 30), (40, 12), (41, 13), (80, 24), (200, 60)] {
