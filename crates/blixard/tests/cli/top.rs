@@ -28,6 +28,10 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     env.run(&["vm", "create", "db", "--image", "tiny"]).ends_with(0);
     env.run(&["vm", "create", "web", "--image", "tiny"]).ends_with(0);
     top.shows(&["2: 2 running", "> db "]);
+    top.screen_has("no colours", |screen| {
+        let cells = (0..24).flat_map(|row| (0..80).map(move |column| (row, column)));
+        cells.filter_map(|(row, column)| screen.cell(row, column)).all(|cell| cell.fgcolor() == vt100::Color::Default)
+    });
     top.press(b"/web\rx");
     top.shows(&["$ blixard vm stop web", "Stop vm web?"]);
     top.press(b"y");
