@@ -86,7 +86,7 @@ impl<'a> Merge<'a> {
             return Err(failure.next_step("`blixard cluster status` lists the nodes").into());
         }
         let connect = async |source: &mut Source| source.connect(client).await.err().map(|error| (source.node, error));
-        let results = futures::stream::iter(&mut merge.sources).map(|source| connect(source));
+        let results = futures::stream::iter(&mut merge.sources).map(connect);
         let failures: Vec<_> = results.buffer_unordered(REQUESTS_MAX).collect().await;
         let mut failures: Vec<_> = failures.into_iter().flatten().collect();
         failures.sort_by_key(|(node, _)| *node);
@@ -116,7 +116,7 @@ impl<'a> Merge<'a> {
             }
         };
         loop {
-            futures::stream::iter(&mut self.sources).for_each_concurrent(REQUESTS_MAX, |source| fill(source)).await;
+            futures::stream::iter(&mut self.sources).for_each_concurrent(REQUESTS_MAX, &fill).await;
             // No unread line is earlier than this.
             let unfinished = self.sources.iter().filter(|source| source.has_earlier_lines());
             let limit = unfinished.filter_map(|source| source.lines.back()).map(|line| line.order).min();
