@@ -65,10 +65,15 @@ impl Proxy {
             return (StatusCode::UNAUTHORIZED, challenge, Json(Fault::new(FaultKind::Forbidden, message)))
                 .into_response();
         }
+        self.forward(request.map(Body::new)).await
+    }
+
+    /// Forwards a request without checking the token, for a server that has its own checks. An error becomes a response
+    /// with a [`Fault`].
+    pub async fn forward(&self, mut request: Request<Body>) -> Response<Body> {
         let Ok(_permit) = self.permits.acquire().await else {
             return Fault::new(FaultKind::Internal, "the proxy is stopping").into_response();
         };
-        let mut request = request.map(Body::new);
         let headers = request.headers_mut();
         headers.remove(AUTHORIZATION);
         // These headers apply only between the tool and the proxy. The proxy cannot forward a console.

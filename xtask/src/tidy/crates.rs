@@ -14,6 +14,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-consensus", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-blobs", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-api", &["blixard-core", "blixard-runtime", "blixard-transport"]),
+    ("blixard-ui", &["blixard-api"]),
     ("blixard-simulator", &["blixard-core", "blixard-runtime", "blixard-consensus"]),
     (
         "blixard-node",
@@ -27,7 +28,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-api",
         ],
     ),
-    ("blixard", &["blixard-core", "blixard-hypervisor", "blixard-api", "blixard-node", "blixard-lab"]),
+    ("blixard", &["blixard-core", "blixard-hypervisor", "blixard-api", "blixard-node", "blixard-ui", "blixard-lab"]),
     // Tests that need the decoders of several crates.
     ("fuzz", &["blixard-core", "blixard-hypervisor", "blixard-node"]),
     // Simulated networks for tests and benchmarks.

@@ -65,8 +65,13 @@ const EFFECTS: &[Effect] = &[
         rule: "processes",
         matches: spawns,
         // The lab is not part of the product. It creates networks for tests with the system's own tools.
-        allowed_folders: &[HYPERVISOR, "crates/blixard-lab/src/", "crates/blixard/src/cli/vm/ssh.rs"],
-        advice: "only the hypervisor crate starts other programs, and the command line ssh",
+        allowed_folders: &[
+            HYPERVISOR,
+            "crates/blixard-lab/src/",
+            "crates/blixard/src/cli/vm/ssh.rs",
+            "crates/blixard/src/cli/ui.rs",
+        ],
+        advice: "only the hypervisor crate starts other programs, and the command line ssh and a browser",
     },
 ];
 

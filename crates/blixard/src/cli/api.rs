@@ -48,7 +48,8 @@ pub(super) struct ProxyArgs {
     listen: Option<SocketAddr>,
 }
 
-fn loopback(text: &str) -> Result<SocketAddr, String> {
+/// Parses a loopback address with a port.
+pub(super) fn loopback(text: &str) -> Result<SocketAddr, String> {
     match text.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => Ok(address),
         Ok(_) => {
@@ -75,7 +76,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     }
 }
 
-async fn until_interrupted(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+/// Serves until an error or Ctrl-C.
+pub(super) async fn until_interrupted(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     tokio::select! {
         served = serving => served,
         // Ctrl-C is the regular way to end the proxy.

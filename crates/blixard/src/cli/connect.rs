@@ -79,6 +79,11 @@ impl NodeAddress {
         }
     }
 
+    /// Returns [`flags`](Self::flags) if the user typed one. Otherwise another command finds the same nodes by itself.
+    pub(super) fn typed_flags(&self) -> Vec<String> {
+        if self.address.is_some() || self.context.is_some() { self.flags() } else { Vec::new() }
+    }
+
     /// Reads the two flags from the words of an incomplete command line.
     pub(super) fn among(words: &[&str]) -> Self {
         let value = |flag: &str| {

@@ -38,6 +38,7 @@ mod status;
 mod top;
 mod traces;
 mod transfer;
+mod ui;
 mod upgrade;
 mod usage;
 mod values;
@@ -179,6 +180,12 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard top                           `?` lists the keys, `q` quits
   blixard top --context lab")]
     Top,
+    /// Open the web dashboard of the cluster. It runs on this host with your key, until Ctrl-C.
+    #[command(after_help = "Examples:
+  blixard ui
+  blixard ui --context lab
+  blixard ui --listen 127.0.0.1:8420 --no-open     for `ssh -L 8420:127.0.0.1:8420` from another host")]
+    Ui(ui::Ui),
     /// Offer the control API to other programs.
     #[command(subcommand)]
     Api(api::Verb),
@@ -226,7 +233,7 @@ impl Verb {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
             Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
-            Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top => false,
+            Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top | Self::Ui(_) => false,
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -327,6 +334,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::SshConfig => vm::ssh::print_config(&node),
         Verb::Run(run) => ask(&full_name, vm::run::run(node, *run)),
         Verb::Man(args) => shell::man(command(), &args),
+        Verb::Ui(ui) => ask(&full_name, ui::run(node, ui)),
         Verb::Api(verb) => ask(&full_name, api::run(node, verb)),
         Verb::Cluster(ClusterVerb::WithNode(verb)) => ask(&full_name, cluster::run(node, verb)),
         Verb::Cluster(ClusterVerb::WithoutNode(verb)) => ask(&full_name, discover::run(verb)),

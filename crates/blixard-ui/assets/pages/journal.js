@@ -1,0 +1,44 @@
+// Events and the audit log.
+
+import { command } from "../actions.js";
+import { h } from "../dom.js";
+import { sentence, time } from "../format.js";
+import { ENTRIES_MAX, prepend, state, stream } from "../state.js";
+import { badge, card, header, loaded, moment, table } from "../widgets.js";
+
+const TIME = ["Time", (entry) => time(entry.at), (entry) => moment(entry.at)];
+
+export function eventsPage() {
+  const list = table({
+    name: "events",
+    key: (event) => event.number,
+    empty: "No events.",
+    hasFilter: true,
+    columns: [
+      TIME,
+      ["Kind", (event) => event.kind, (event) => h("span.tag.whole", event.kind)],
+      ["Event", (event) => sentence(event.text)],
+      ["By", (event) => event.by],
+    ],
+  });
+  return () => [header("Events", command("events", "-f")), card(null, list(state.events))];
+}
+
+export function auditPage(signal) {
+  const entries = stream(`/v1/audit/watch?last=${ENTRIES_MAX}`, signal, () => [], prepend);
+  const outcome = (entry) => (entry.rejection === null ? "done" : "rejected");
+  const list = table({
+    name: "writes",
+    key: (entry) => entry.number,
+    empty: "No writes.",
+    hasFilter: true,
+    columns: [
+      TIME,
+      ["By", (entry) => entry.client_name ?? entry.client?.slice(0, 10) ?? `node ${entry.node}`],
+      ["Write", (entry) => entry.deed.replaceAll(/[_-]/g, " ")],
+      ["Object", (entry) => entry.object],
+      ["Outcome", outcome, (entry) => [badge(outcome(entry)), h("div.hint", entry.rejection)]],
+    ],
+  });
+  return () => [header("Audit log", command("cluster", "log")), card(null, loaded(entries, list))];
+}

@@ -1,0 +1,118 @@
+// Map of the nodes and the paths between them.
+
+import { command, flag } from "../actions.js";
+import { get, path } from "../api.js";
+import { h } from "../dom.js";
+import { NONE, rate, roundTrip } from "../format.js";
+import { nodes, redraw, resource } from "../state.js";
+import { card, header, loaded, nodeLink, table } from "../widgets.js";
+
+/** Paths have no stream, and are loaded at this interval. */
+const EVERY_MS = 5000;
+/** Most nodes whose paths are shown together. Of a larger cluster, the map shows those of one node. */
+const MESH_NODES_MAX = 8;
+/** Most lines that have their round trip written on them. */
+const LABELS_MAX = 10;
+/** Kinds of path: text, and class of the line. */
+const KINDS = {
+  lan: ["direct, local network", "direct"],
+  direct_v4: ["direct, IPv4", "direct"],
+  direct_v6: ["direct, IPv6", "direct"],
+  peer_relay: ["through a member", "member"],
+  relay: ["through a relay", "relay"],
+  none: ["no connection", "none"],
+};
+const LEGEND = { direct: "direct", member: "through a member", relay: "through a relay", none: "no connection" };
+const [WIDTH, HEIGHT] = [720, 400];
+
+const kind = (row) => KINDS[row.path] ?? [row.path, "none"];
+const route = (row) => (row.via.length ? `through node ${row.via.join(", ")}` : kind(row)[0]);
+const sample = (style) => h("svg.sample", { "aria-hidden": "true" }, h("line.path", { class: style, x2: 28, y1: 5, y2: 5 }));
+
+/** Places the nodes on an ellipse, those of one site next to each other. */
+function layout() {
+  const site = (node) => node.labels.site ?? "";
+  const sorted = nodes().toSorted((a, b) => site(a).localeCompare(site(b)) || a.id - b.id);
+  const reach = sorted.length === 1 ? 0 : 1;
+  return new Map(sorted.map((node, index) => {
+    const angle = (2 * Math.PI * index) / sorted.length + (sorted.length === 2 ? Math.PI : -Math.PI / 2);
+    const x = WIDTH / 2 + reach * (WIDTH / 2 - 90) * Math.cos(angle);
+    return [node.id, { node, x, y: HEIGHT / 2 + reach * (HEIGHT / 2 - 50) * Math.sin(angle) }];
+  }));
+}
+
+function map(rows, selected, select) {
+  const places = layout();
+  const radius = Math.min(24, 520 / places.size);
+  const pairs = Map.groupBy(rows, (row) => `${Math.min(row.from, row.node)} ${Math.max(row.from, row.node)}`);
+  const lines = [...pairs.values()].map(([row]) => row).filter((row) => places.has(row.from) && places.has(row.node));
+  function line(row) {
+    const [a, b] = [places.get(row.from), places.get(row.node)];
+    const hasLabel = lines.length <= LABELS_MAX && row.round_trip_us !== null;
+    // The width grows with the logarithm of the traffic.
+    const width = Math.max(1.5, Math.log10(1 + row.sent_bytes_per_s + row.received_bytes_per_s) - 2);
+    return h("g",
+      h("title", `Node ${row.from} to node ${row.node}: ${route(row)}, ${roundTrip(row.round_trip_us)}`),
+      h("line.path", { class: kind(row)[1], x1: a.x, y1: a.y, x2: b.x, y2: b.y, "stroke-width": width }),
+      // Labels are off centre, because diagonals cross there.
+      hasLabel && h("text.label", { x: a.x + 0.42 * (b.x - a.x), y: a.y + 0.42 * (b.y - a.y) }, roundTrip(row.round_trip_us)));
+  }
+  function point({ node, x, y }) {
+    const onclick = () => select(node.id === selected ? null : node.id);
+    const onkeydown = (event) => [" ", "Enter"].includes(event.key) && (event.preventDefault(), onclick());
+    const note = [node.role === "leader" && "leader", node.state !== "ready" && node.state, node.labels.site];
+    const label = `Show the paths of node ${node.id}, ${node.state}`;
+    const button = { role: "button", tabindex: 0, "aria-label": label, "aria-pressed": `${node.id === selected}` };
+    return h("g.node", { key: node.id, class: node.state, transform: `translate(${x} ${y})`, onclick, onkeydown, ...button },
+      h("circle", { r: radius }),
+      h("text", { "font-size": Math.max(10, radius * 0.7) }, node.id),
+      places.size <= 2 * MESH_NODES_MAX &&
+        h("text.label", { y: (y < HEIGHT / 2 ? -1 : 1) * (radius + 13) }, note.filter(Boolean).join(" · ")));
+  }
+  return [
+    h("svg.map", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "group", "aria-label": "Map of the nodes" },
+      lines.map(line), [...places.values()].map(point)),
+    h("div.legend", Object.entries(LEGEND).map(([style, text]) => h("span", sample(style), text))),
+  ];
+}
+
+export function networkPage(signal) {
+  let [selected, paths, controller] = [null, null, null];
+  async function load() {
+    const members = nodes().length ? nodes() : (await get("/v1/cluster?stale=true")).nodes;
+    const reachable = members.filter((node) => node.state !== "unreachable").map((node) => node.id);
+    if (members.length > MESH_NODES_MAX) selected ??= reachable[0];
+    const asked = selected === null ? reachable : [selected];
+    const peersOf = async (from) => (await get(path`/v1/peers?node=${from}`)).map((peer) => ({ from, ...peer }));
+    const answers = await Promise.allSettled(asked.map(peersOf));
+    if (answers.length > 0 && answers.every(({ reason }) => reason)) throw answers[0].reason;
+    return answers.flatMap(({ value }) => value ?? []);
+  }
+  function select(node) {
+    controller?.abort();
+    [selected, controller] = [node, new AbortController()];
+    paths = resource(load, AbortSignal.any([signal, controller.signal]), { on: /^node /, everyMs: () => EVERY_MS });
+    redraw();
+  }
+  const speed = (title, field) => [title, (row) => row[field], (row) => h("span.whole", rate(row[field]))];
+  const list = table({
+    name: "paths",
+    key: (row) => `${row.from} ${row.node}`,
+    empty: "There are no paths to other nodes.",
+    columns: [
+      ["From", (row) => row.from, (row) => nodeLink(row.from)],
+      ["To", (row) => row.node, (row) => nodeLink(row.node)],
+      ["Path", route, (row) => [h("span.whole", sample(kind(row)[1]), route(row)), h("div.hint", row.path_reason)]],
+      ["Round trip", (row) => row.round_trip_us, (row) => roundTrip(row.round_trip_us)],
+      ["Loss", (row) => row.lost_permille, (row) => (row.lost_permille === null ? NONE : `${row.lost_permille / 10} %`)],
+      speed("Sent", "sent_bytes_per_s"),
+      speed("Received", "received_bytes_per_s"),
+    ],
+  });
+  select(null);
+  return () => [
+    header("Network", command("peer", "list", flag("--node", selected))),
+    card(null, h("p.hint", "Select a node to see only its paths."), map(paths.value ?? [], selected, select)),
+    card(selected === null ? "Paths" : `Paths of node ${selected}`, loaded(paths, list)),
+  ];
+}

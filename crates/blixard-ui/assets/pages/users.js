@@ -1,0 +1,58 @@
+// Clients and their roles.
+
+import { choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { call, path } from "../api.js";
+import { h } from "../dom.js";
+import { resource } from "../state.js";
+import { card, header, loaded, moment, table } from "../widgets.js";
+
+const ROLES = ["viewer", "operator", "admin"];
+
+function openGrantForm(client) {
+  const key = { required: true, value: client?.id, readonly: Boolean(client), pattern: "[0-9a-f]{64}" };
+  openForm({
+    title: client ? `Change ${client.name}` : "Add a user",
+    text: !client && ["The user gets the key from ", h("code", "blixard client id"), "."],
+    fields: [
+      field("Key", "id", { ...key, title: "64 hexadecimal digits" }),
+      field("Name", "name", { value: client?.name }),
+      choice("Role", "role", ROLES, client?.role),
+    ],
+    submit: "Grant",
+    plan: ({ id, name, role }) => ({
+      command: command("cluster", "grant", id || "KEY", "--role", role, flag("--name", name)),
+      run: () => call("PUT", path`/v1/clients/${id}`, { role, name: name || null }),
+      done: `The user has the role ${role}.`,
+    }),
+  });
+}
+
+const buttons = (client) => [
+  h("button", { "aria-label": `Change ${client.name}`, onclick: () => openGrantForm(client) }, "Change"),
+  confirmButton("Revoke", client.name, "The key loses all rights, and its open connections end.", {
+    command: command("cluster", "revoke", client.id),
+    run: () => call("DELETE", path`/v1/clients/${client.id}`),
+    done: `User ${client.name} is revoked.`,
+  }),
+];
+
+export function usersPage(signal) {
+  const clients = resource("/v1/clients", signal, { on: /^client / });
+  const list = table({
+    name: "users",
+    key: (client) => client.id,
+    empty: "No users.",
+    hasFilter: true,
+    columns: [
+      ["Name", (client) => client.name, (client) => h("span.name", client.name)],
+      ["Role", (client) => client.role],
+      ["Key", (client) => client.id, (client) => h("code", { title: client.id }, client.id.slice(0, 16))],
+      ["Added", (client) => client.added_at, (client) => moment(client.added_at)],
+      ["Actions", null, buttons],
+    ],
+  });
+  return () => [
+    header("Users", command("cluster", "clients"), h("button.primary", { onclick: () => openGrantForm() }, "Add user")),
+    card(null, loaded(clients, list)),
+  ];
+}
