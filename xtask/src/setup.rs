@@ -66,6 +66,10 @@ pub enum Tool {
     Mmdebstrap,
     /// `mke2fs`: makes a file system from a folder.
     Mke2fs,
+    /// `chromium`: shows the web dashboard in tests.
+    Chromium,
+    /// `chromedriver`: lets tests control Chromium.
+    Chromedriver,
 }
 
 /// Tools for the task `guest`.
@@ -91,6 +95,8 @@ pub const TESTS: &[Tool] = &[
     Tool::Faketime,
     Tool::Prometheus,
     Tool::Ovmf,
+    Tool::Chromium,
+    Tool::Chromedriver,
 ];
 /// Tools for building and checking the package.
 pub const PACKAGE: &[Tool] =
@@ -135,12 +141,18 @@ impl Tool {
             Self::Ovmf => "OVMF",
             Self::Mmdebstrap => "mmdebstrap",
             Self::Mke2fs => "mke2fs",
+            Self::Chromium => "chromium",
+            Self::Chromedriver => "chromedriver",
         }
     }
 
     fn is_installed(self) -> bool {
         if self == Self::Ovmf {
             return ["/usr/share/OVMF", "/usr/share/edk2"].iter().any(|folder| std::path::Path::new(folder).is_dir());
+        }
+        // Fedora and Ubuntu have another name for the program.
+        if self == Self::Chromium && process::find("chromium-browser").is_some() {
+            return true;
         }
         process::find(self.program()).is_some()
             // Debian has the interpreter and these modules in separate packages.
@@ -206,6 +218,10 @@ impl Tool {
             (Self::Mmdebstrap, Debian | Ubuntu) => "mmdebstrap",
             (Self::Mmdebstrap, _) => return None,
             (Self::Mke2fs, _) => "e2fsprogs",
+            (Self::Chromium, _) | (Self::Chromedriver, Arch) => "chromium",
+            (Self::Chromedriver, Debian) => "chromium-driver",
+            (Self::Chromedriver, Ubuntu | Alpine) => "chromium-chromedriver",
+            (Self::Chromedriver, Fedora) => "chromedriver",
         })
     }
 }

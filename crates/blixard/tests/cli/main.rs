@@ -4,6 +4,7 @@
 
 mod console;
 mod contexts;
+mod dashboard;
 mod disk_formats;
 mod documents;
 mod downloads;

@@ -44,6 +44,7 @@ mod reconnect;
 mod recover;
 mod relays;
 mod restart;
+mod screen;
 mod service;
 mod swarm;
 mod tracing;

@@ -1,5 +1,6 @@
 //! Helpers for all tests of the program: the binary in its own environment, free ports, and waiting.
 
+pub(crate) mod dashboard;
 pub(crate) mod session;
 
 use std::net::{TcpListener, UdpSocket};

@@ -1,0 +1,256 @@
+//! The web dashboard: the checks of its server, and a walk through its pages in a real browser.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::program::dashboard::{Answer, Browser, Dashboard, ENTER, request};
+use crate::test_node::{Node, TestEnv, eventually, free_address};
+
+/// Text that changes the page if it is read as markup, and breaks a command that does not quote it.
+const MARKUP: &str = "<b>it's $HOME</b>";
+
+/// Headers with which a browser that has logged in sends its requests.
+struct Session {
+    host: String,
+    origin: String,
+    cookie: String,
+    csrf: String,
+}
+
+fn log_in(address: &str, link: &str, origin: &str) -> Answer {
+    let token = format!("x-blixard-token: {}", link.split_once("#token=").unwrap().1);
+    request(address, "POST /session", &[&format!("Host: {address}"), &format!("Origin: {origin}"), &token], "")
+}
+
+fn session(dashboard: &Dashboard) -> Session {
+    let address = dashboard.address();
+    let answer = log_in(address, &dashboard.link, &format!("http://{address}"));
+    let (cookie, attributes) = answer.header("set-cookie").unwrap().split_once(';').unwrap();
+    assert!(attributes.contains("HttpOnly") && attributes.contains("SameSite=Strict"), "{answer:?}");
+    Session {
+        host: format!("Host: {address}"),
+        origin: format!("Origin: http://{address}"),
+        cookie: format!("Cookie: other=ä; {cookie}"),
+        csrf: serde_json::from_str::<serde_json::Value>(&answer.body).unwrap()["csrf"].as_str().unwrap().to_owned(),
+    }
+}
+
+#[test]
+fn a_link_logs_in_once_and_reaches_the_browser_in_a_private_file() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    let opener = env.write("xdg-open", "#!/bin/sh\necho \"$@\" > opening && /bin/mv opening opened\n");
+    std::fs::set_permissions(opener, std::fs::Permissions::from_mode(0o700)).unwrap();
+    let mut command = env.command(&["ui"]);
+    command.env("DISPLAY", ":0").env("PATH", env.path("")).env("TMPDIR", env.path(""));
+    let dashboard = Dashboard::start(command.stderr(std::fs::File::create(env.path("notes")).unwrap()));
+    let opened = eventually("the browser", || std::fs::read_to_string(env.path("opened")).ok());
+    let redirect = Path::new(opened.trim());
+    assert!(std::fs::read_to_string(redirect).unwrap().contains(&dashboard.link));
+    assert_eq!(redirect.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+
+    let address = dashboard.address();
+    let origin = format!("http://{address}");
+    let is_refused = |answer: Answer, status| answer.status == status && answer.header("set-cookie").is_none();
+    assert!(is_refused(log_in(address, "#token=", &origin), 401));
+    assert!(is_refused(log_in(address, &format!("{}0", dashboard.link), &origin), 401));
+    assert!(is_refused(log_in(address, &dashboard.link, "http://127.0.0.1:1"), 403));
+    assert_eq!(log_in(address, &dashboard.link, &origin).status, 200);
+    assert!(is_refused(log_in(address, &dashboard.link, &origin), 401), "the link is used up");
+
+    let next = eventually("the next link", || {
+        let notes = std::fs::read_to_string(env.path("notes")).unwrap();
+        Some(notes.split_once("another one: ")?.1.split_once('\n')?.0.to_owned())
+    });
+    assert!(!redirect.exists());
+    assert_eq!(log_in(address, &next, &origin).status, 200);
+    env.run(&["ui", "--listen", "0.0.0.0:0"]).ends_with(2);
+    assert!(env.run(&["ui", "--listen", address]).ends_with(1).stderr.contains("another port"));
+}
+
+#[test]
+fn requests_need_host_origin_cookie_and_csrf_token() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open"]));
+    let Session { host, origin, cookie, csrf } = &session(&dashboard);
+    let status = |line, headers: &[&str]| request(dashboard.address(), line, headers, "").status;
+    let (token, protocol) = (&format!("x-blixard-csrf: {csrf}"), &format!("Sec-WebSocket-Protocol: {csrf}"));
+    let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
+    let (read, write, socket) = ("GET /v1/vms", "PUT /v1/documents/notes", "GET /socket/v1/events/watch");
+
+    for (line, token) in [(read, token), (write, token), (socket, &format!("{upgrade}\r\n{protocol}"))] {
+        assert_eq!(status(line, &[host, origin, token]), 401, "{line} without the cookie");
+        assert_eq!(status(line, &[host, origin, &format!("{cookie}0"), token]), 401, "{line} with a wrong cookie");
+        assert_eq!(status(line, &[host, origin, cookie]), 401, "{line} without the token");
+        assert_eq!(status(line, &[host, origin, cookie, &format!("{token}0")]), 401, "{line} with a wrong token");
+        for other in ["Origin: null", "Origin: http://127.0.0.1:1", "Origin: http://site.example"] {
+            assert_eq!(status(line, &[host, other, cookie, token]), 403, "{line} with {other}");
+        }
+        for name in ["site.example", "127.0.0.1.example", "localhost.example"] {
+            let (host, origin) = (format!("Host: {name}"), format!("Origin: http://{name}"));
+            assert_eq!(status(line, &[&host, &origin, cookie, token]), 403, "{line} with {host}");
+        }
+    }
+    assert_eq!(status(write, &[host, cookie, token]), 403, "a write without an origin");
+    assert_eq!(status(socket, &[host, cookie, upgrade, protocol]), 403, "a WebSocket without an origin");
+    assert_eq!(status("GET /session", &[host, cookie]), 401);
+    assert!(!env.run(&["doc", "list"]).ends_with(0).stdout.contains("notes"));
+
+    assert_eq!(status(read, &[host, cookie, token]), 200);
+    assert_eq!(status(read, &["Host: localhost:8420", cookie, token]), 200, "through a forwarded port");
+    assert_eq!(status(write, &[host, origin, cookie, token]), 200);
+    assert_eq!(status(socket, &[host, origin, cookie, upgrade, protocol]), 101);
+    assert_eq!(status("GET /../Cargo.toml", &[host, cookie, token]), 404);
+    let page = request(dashboard.address(), "GET /", &[host], "");
+    let policy = page.header("content-security-policy").unwrap();
+    assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{page:?}");
+}
+
+/// Starts another node of the cluster, and waits until it is ready.
+fn join(env: &TestEnv, first: &Node, id: &str) -> Node {
+    let (address, data_dir) = (free_address(), format!("data-{id}"));
+    let mut command = env.command(&["node", "--id", id, "--bind", &address, "--data-dir", &data_dir]);
+    command.args(["--peers", &first.address, "--hypervisor", "fake", "--label", "site=office"]);
+    let child = command.stderr(std::fs::File::create(env.path(&format!("{data_dir}.log"))).unwrap()).spawn().unwrap();
+    let node = Node { child, address, registry: env.path(&data_dir).join(format!("node-{id}-registry.json")) };
+    eventually("the node", || (env.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(()));
+    node
+}
+
+/// Opens a section of the dashboard.
+fn go(browser: &Browser, section: &str) {
+    browser.click(&format!(".side a[href='#/{section}']"));
+    browser.until(section, || {
+        let shown = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
+        if shown == format!("#/{section}") { Ok(()) } else { Err(shown.to_string()) }
+    });
+}
+
+/// Runs the command that the open dialog shows, in a shell, and closes the dialog.
+fn run_shown_command(env: &TestEnv, browser: &Browser) {
+    let line = browser.text("dialog .command code");
+    let mut shell = env.command_of("sh", &["-ec", &format!("blixard() {{ \"$PROGRAM\" \"$@\"; }}\n{line}")]);
+    let output = shell.env("PROGRAM", crate::program::PROGRAM).output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    browser.click("dialog .buttons button:first-child");
+}
+
+#[test]
+fn a_browser_walks_through_all_pages() {
+    let env = TestEnv::new();
+    let first = env.node();
+    let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open", "--addr", &first.address]));
+    let browser = Browser::open(&dashboard);
+    assert_eq!(browser.evaluate("location.hash + document.cookie").unwrap(), "#/", "scripts see no secret there");
+    browser.sees(".banner", "Node 1 leads");
+    let _second = join(&env, &first, "2");
+    browser.sees("table", "site=office");
+    let run = |arguments: &[&str]| env.run(&[arguments, &["--addr", &first.address]].concat()).ends_with(0);
+
+    go(&browser, "network");
+    browser.sees("table", "direct");
+    limit_and_pause_a_transfer(&env, &browser, &first);
+    operate_a_vm(&browser);
+
+    go(&browser, "vms");
+    browser.sees("main", "no VMs yet");
+    run(&["vm", "create", "db", "--image", "debian", "--label", &format!("note={MARKUP}")]);
+    browser.sees("tbody", MARKUP);
+    browser.click("header .primary");
+    browser.type_into("[name=name]", "cache");
+    run_shown_command(&env, &browser);
+    browser.sees("tbody", "cache");
+    browser.type_into(".filter", "nothing");
+    browser.sees("main", "Nothing matches");
+
+    go(&browser, "documents");
+    browser.click("a[href='#/documents/config']");
+    browser.sees("main", "has no keys");
+    browser.click("header .primary");
+    browser.type_into("[name=key]", "motd");
+    browser.type_into("[name=value]", MARKUP);
+    run_shown_command(&env, &browser);
+    browser.click("[aria-label='Edit motd']");
+    browser.type_into("[name=value]", "!");
+    browser.submit();
+    assert_eq!(run(&["doc", "get", "config", "motd"]).stdout, format!("{MARKUP}!"));
+
+    go(&browser, "users");
+    browser.click("header .primary");
+    browser.type_into("[name=id]", TestEnv::new().run(&["client", "id"]).ends_with(0).stdout.trim());
+    browser.type_into("[name=name]", MARKUP);
+    browser.submit();
+    browser.sees("tbody", MARKUP);
+    go(&browser, "settings");
+    browser.click("[aria-label='Change the number of copies']");
+    browser.type_into("[name=copies]", "\u{e013}");
+    browser.submit();
+    browser.sees("dd:last-child", "3 nodes");
+    go(&browser, "audit");
+    browser.sees("tbody", "rejected");
+    go(&browser, "events");
+    browser.sees("tbody", "vm deleted");
+    assert_eq!(browser.errors(), [""; 0]);
+
+    if std::env::var_os("BLIXARD_BLESS").is_some() {
+        let _third = join(&env, &first, "3");
+        run(&["vm", "create", "web", "--image", "debian", "--count", "3", "--memory", "1G", "--disk", "8G"]);
+        go(&browser, "nodes");
+        browser.sees(".banner.good", "leads");
+        browser.sees(".tile strong", "35");
+        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/dashboard.png"), browser.screenshot()).unwrap();
+    }
+    drop(dashboard);
+    browser.sees("main", "check that `blixard ui` runs");
+}
+
+fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
+    go(browser, "transfers");
+    browser.click("[aria-label='Set limits of node 2']");
+    browser.type_into("[name=down]", "128KiB/s");
+    browser.submit();
+    browser.sees("table[aria-label=limits]", "128 KiB/s");
+    // At this rate the copy takes longer than a test waits for any condition.
+    let mut disk = vec![0; 16 << 20];
+    blake3::Hasher::new().finalize_xof().fill(&mut disk);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    env.run(&["image", "import", "--name", "debian", &env.write("d.raw", disk), "--addr", &first.address]).ends_with(0);
+    browser.click("[aria-label='Pause debian to node 2']");
+    browser.sees("table[aria-label=transfers]", "paused");
+    env.run(&["transfer", "limit", "--down", "none", "--node", "2", "--addr", &first.address]).ends_with(0);
+    browser.click("[aria-label='Resume debian to node 2']");
+    go(browser, "images");
+    browser.sees("tbody .badge.good", "node 2");
+}
+
+fn operate_a_vm(browser: &Browser) {
+    go(browser, "vms");
+    browser.click("header .primary");
+    browser.type_into("[name=name]", "web");
+    browser.sees("dialog code", "blixard vm create web --image debian --vcpus 1 --memory 512M --addr 127.0.0.1:");
+    browser.submit();
+    browser.sees("tbody .badge", "running");
+    browser.click("header .primary");
+    browser.type_into("[name=name]", &format!("web{ENTER}"));
+    browser.sees("dialog [role=alert]", "exists");
+    browser.click("dialog .buttons button:first-child");
+
+    browser.click("a[href='#/vms/web']");
+    browser.sees("dl", "512 MiB");
+    browser.click(".tabs a[href$=console]");
+    browser.sees(".terminal", "blixard-guest: ready");
+    // The guest echoes its input. Here that includes a sequence that moves the cursor back over "xx".
+    browser.type_into(".terminal textarea", &format!("{MARKUP} xx\u{e00c}[2Dok"));
+    browser.sees(".terminal", &format!("{MARKUP} ok"));
+    browser.click(".tabs a[href$=log]");
+    browser.sees(".log", &format!("{MARKUP} xxok"));
+
+    browser.click("[aria-label='Stop web']");
+    browser.sees("h1 .badge", "stopped");
+    browser.click("[aria-label='Start web']");
+    browser.sees("h1 .badge", "running");
+    browser.click("[aria-label='Delete web']");
+    browser.sees("dialog", "cannot be undone");
+    browser.submit();
+}

@@ -1,0 +1,42 @@
+//! The screen of a real guest in the dashboard.
+
+use crate::cluster::{Cluster, Plan};
+use crate::guests::GuestPermits;
+use crate::program::dashboard::{Browser, Dashboard};
+
+/// Returns a disk whose boot code fills the screen with colour 4 (red), and then with the colour of each typed digit.
+fn painter() -> Vec<u8> {
+    let code = [
+        &[0xb8, 0x13, 0x00, 0xcd, 0x10][..], // mov ax, 0x13; int 0x10: graphics with 256 colours
+        &[0xb8, 0x00, 0xa0, 0x8e, 0xc0, 0xb0, 0x04], // mov ax, 0xa000; mov es, ax; mov al, 4
+        &[0x31, 0xff, 0xb9, 0x00, 0xfa, 0xf3, 0xaa], // fill: xor di, di; mov cx, 64000; rep stosb
+        &[0xb4, 0x00, 0xcd, 0x16, 0x2c, b'0', 0xeb, 0xf1], // mov ah, 0; int 0x16: read a key; sub al, '0'; jmp fill
+    ];
+    let mut disk = code.concat();
+    disk.resize(1 << 20, 0);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    disk
+}
+
+#[test]
+fn the_dashboard_shows_the_screen_and_passes_keys() {
+    let _permits = GuestPermits::acquire(1);
+    let cluster = Cluster::start(Plan::qemu(1));
+    cluster.env.write("painter.raw", painter());
+    cluster.run(1, &["image", "import", "painter.raw"]).ends_with(0);
+    cluster.run(1, &["vm", "create", "desktop", "--image", "painter", "--memory", "64M", "--screen"]).ends_with(0);
+    let dashboard = Dashboard::start(&mut cluster.env.command(&["ui", "--no-open", "--addr", cluster.address(1)]));
+    let browser = Browser::open(&dashboard);
+    browser.evaluate("location.hash = '#/vms/desktop/screen'").unwrap();
+    let shows = |colour: &str, channels: [bool; 3]| {
+        browser.until(colour, || {
+            let pixel = "document.querySelector('canvas').getContext('2d').getImageData(601, 377, 1, 1).data";
+            let lit = browser.evaluate(&format!("[...{pixel}].slice(0, 3).map((value) => value > 128)"))?;
+            if lit == serde_json::json!(channels) { Ok(()) } else { Err(lit.to_string()) }
+        });
+    };
+    shows("red", [true, false, false]);
+    browser.type_into("canvas", "2");
+    shows("green", [false, true, false]);
+    assert_eq!(browser.errors(), [""; 0]);
+}
