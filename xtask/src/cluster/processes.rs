@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) pid: i32,
-    /// Role of the process: `node`, `guard` or `hypervisor`.
+    /// Role of the process: `node`, `guard`, `dashboard` or `hypervisor`.
     pub(super) role: &'static str,
 }
 
@@ -56,6 +56,7 @@ fn role(dir: &Path, words: &[String], working_dir: Option<PathBuf>) -> Option<&'
     match (program, words.get(1).map(String::as_str)) {
         ("blixard", Some("node")) if names_dir() => Some("node"),
         ("blixard", Some("guard")) if names_dir() => Some("guard"),
+        ("blixard", Some("ui")) if names_dir() => Some("dashboard"),
         _ if program.starts_with("qemu-system") && working_dir?.starts_with(dir) => Some("hypervisor"),
         _ => None,
     }
@@ -118,6 +119,7 @@ mod tests {
         assert_eq!(role("/usr/bin/qemu-system-x86_64 -name web", "/tmp/demo-1/node-1/vms/ab"), Some("hypervisor"));
         assert_eq!(role("/usr/bin/qemu-system-x86_64 -name web", "/tmp/demo-12/node-1/vms/ab"), None);
         assert_eq!(role("/b/blixard node --id 1 --data-dir /tmp/demo-12/node-1", "/tmp/demo-1"), None);
+        assert_eq!(role("/b/blixard ui --addr /tmp/demo-1/node-1/registry.json", "/"), Some("dashboard"));
         assert_eq!(role("/b/blixard vm console web", "/tmp/demo-1"), None);
         assert_eq!(role("tail -f /tmp/demo-1/node-1.log", "/tmp/demo-1"), None);
         assert_eq!(role("", "/tmp/demo-1"), None);

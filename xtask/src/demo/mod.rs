@@ -6,6 +6,7 @@
 //! the demo and prints the ends of all logs. `steps` and `replication` contain the steps, `progress` prints them, and
 //! [`crate::cluster`] runs the nodes and cleans up.
 
+mod dashboard;
 mod guest_vm;
 mod progress;
 mod replication;
@@ -41,7 +42,9 @@ pub fn run(keep: bool) -> Result<()> {
     match result {
         Ok(None) => progress.finish(),
         Ok(Some(vm)) => {
+            let link = dashboard::start(&mut cluster)?;
             steps::print_commands_to_try(&cluster, &binary, &vm)?;
+            println!("\nThe dashboard, for one browser (`blixard ui` opens another):\n\n  {link}");
             cluster.keep_running();
         }
         Err(error) => {
