@@ -15,7 +15,7 @@ export const mebibytes = (count) => bytes(count * MIB);
 export const rate = (bytesPerS) => `${bytes(bytesPerS)}/s`;
 export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 export const sum = (items, of) => items.reduce((total, item) => total + of(item), 0);
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const sentence = (text) => text.replace(/^(vm\b|.)/, (start) => start.toUpperCase());
 export const labels = (map) => Object.entries(map).map(([key, value]) => `${key}=${value}`);
 export const roundTrip = (us) => (us == null ? NONE : `${(us / 1000).toFixed(us < 10_000 ? 1 : 0)} ms`);
 

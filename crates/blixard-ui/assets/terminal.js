@@ -78,6 +78,8 @@ export class Terminal {
   #scrolled = [];
   #isDrawPending = false;
   #send = () => {};
+  /** A console begins with earlier output. Its queries get no answers, so that looking at it types nothing. */
+  #hasTyped = false;
   #decoder; #rest; #lines; #mainLines; #x; #y; #saved; #top; #bottom; #pen; #style; #hasCursor; #hasApplicationKeys;
 
   constructor(label) {
@@ -98,7 +100,7 @@ export class Terminal {
 
   /** Starts a new connection, whose input goes to `send`. */
   reset(send) {
-    [this.#send, this.#decoder, this.#rest] = [send, new TextDecoder(), ""];
+    [this.#send, this.#decoder, this.#rest, this.#hasTyped] = [send, new TextDecoder(), "", false];
     this.#clear();
     this.receive(new Uint8Array());
   }
@@ -123,6 +125,7 @@ export class Terminal {
   }
 
   #type(text) {
+    this.#hasTyped = true;
     this.#send(new TextEncoder().encode(text));
   }
 
@@ -230,7 +233,7 @@ export class Terminal {
       case "T": return this.#scroll(this.#top, -count);
       case "s": return this.#escape("7");
       case "u": return this.#escape("8");
-      case "n": return mode === 6 && this.#type(`\x1b[${y + 1};${x + 1}R`);
+      case "n": return mode === 6 && this.#hasTyped && this.#type(`\x1b[${y + 1};${x + 1}R`);
       case "r":
         this.#top = clamp(count - 1, 0, ROWS - 1);
         this.#bottom = clamp((numbers[1] || ROWS) - 1, this.#top, ROWS - 1);

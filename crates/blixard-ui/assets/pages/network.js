@@ -34,10 +34,12 @@ function layout() {
   const site = (node) => node.labels.site ?? "";
   const sorted = nodes().toSorted((a, b) => site(a).localeCompare(site(b)) || a.id - b.id);
   const reach = sorted.length === 1 ? 0 : 1;
+  // A triangle on the ellipse leaves its lower quarter empty.
+  const middle = HEIGHT / 2 + (sorted.length === 3 ? HEIGHT / 12 : 0);
   return new Map(sorted.map((node, index) => {
     const angle = (2 * Math.PI * index) / sorted.length + (sorted.length === 2 ? Math.PI : -Math.PI / 2);
     const x = WIDTH / 2 + reach * (WIDTH / 2 - 90) * Math.cos(angle);
-    return [node.id, { node, x, y: HEIGHT / 2 + reach * (HEIGHT / 2 - 50) * Math.sin(angle) }];
+    return [node.id, { node, x, y: middle + reach * (HEIGHT / 2 - 50) * Math.sin(angle) }];
   }));
 }
 
@@ -61,9 +63,9 @@ function map(rows, selected, select) {
     const onclick = () => select(node.id === selected ? null : node.id);
     const onkeydown = (event) => [" ", "Enter"].includes(event.key) && (event.preventDefault(), onclick());
     const note = [node.role === "leader" && "leader", node.state !== "ready" && node.state, node.labels.site];
-    const label = `Show the paths of node ${node.id}, ${node.state}`;
-    const button = { role: "button", tabindex: 0, "aria-label": label, "aria-pressed": `${node.id === selected}` };
+    const button = { role: "button", tabindex: 0, "aria-pressed": `${node.id === selected}` };
     return h("g.node", { key: node.id, class: node.state, transform: `translate(${x} ${y})`, onclick, onkeydown, ...button },
+      h("title", `Node ${node.id}, ${node.state}`),
       h("circle", { r: radius }),
       h("text", { "font-size": Math.max(10, radius * 0.7) }, node.id),
       places.size <= 2 * MESH_NODES_MAX &&
@@ -104,7 +106,7 @@ export function networkPage(signal) {
       ["To", (row) => row.node, (row) => nodeLink(row.node)],
       ["Path", route, (row) => [h("span.whole", sample(kind(row)[1]), route(row)), h("div.hint", row.path_reason)]],
       ["Round trip", (row) => row.round_trip_us, (row) => roundTrip(row.round_trip_us)],
-      ["Loss", (row) => row.lost_permille, (row) => (row.lost_permille === null ? NONE : `${row.lost_permille / 10} %`)],
+      ["Loss", (row) => row.lost_permille, (row) => (row.lost_permille === null ? NONE : h("span.whole", `${row.lost_permille / 10} %`))],
       speed("Sent", "sent_bytes_per_s"),
       speed("Received", "received_bytes_per_s"),
     ],

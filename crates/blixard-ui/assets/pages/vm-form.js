@@ -64,6 +64,9 @@ function commandOf(values) {
 function plan(values) {
   async function run() {
     if (values.keys.includes("PRIVATE KEY")) throw new Error("this is a private key: paste the file that ends in .pub");
+    if (values.userData && !/^(#|content-type:|mime-version:)/i.test(values.userData)) {
+      throw new Error("cloud-init would ignore this user data: begin it with the line #cloud-config, or with #!");
+    }
     await create(values);
   }
   return { command: commandOf(values), run, done: `VM ${values.name} is created.` };

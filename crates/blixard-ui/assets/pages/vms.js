@@ -44,7 +44,7 @@ export function vmButtons(vm, hasAll) {
 }
 
 export function vmTable(empty) {
-  const reason = (vm) => ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.hint", vm.reason);
+  const reason = (vm) => ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", vm.reason);
   const vmLabels = (vm) => labels(vm.options?.labels ?? {});
   return table({
     name: "VMs",

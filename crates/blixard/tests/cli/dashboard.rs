@@ -120,7 +120,7 @@ fn join(env: &TestEnv, first: &Node, id: &str) -> Node {
 
 /// Opens a section of the dashboard.
 fn go(browser: &Browser, section: &str) {
-    browser.click(&format!(".side a[href='#/{section}']"));
+    browser.press(&format!(".side a[href='#/{section}']"));
     browser.until(section, || {
         let shown = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
         if shown == format!("#/{section}") { Ok(()) } else { Err(shown.to_string()) }
@@ -133,7 +133,7 @@ fn run_shown_command(env: &TestEnv, browser: &Browser) {
     let mut shell = env.command_of("sh", &["-ec", &format!("blixard() {{ \"$PROGRAM\" \"$@\"; }}\n{line}")]);
     let output = shell.env("PROGRAM", crate::program::PROGRAM).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
-    browser.click("dialog .buttons button:first-child");
+    browser.cancel();
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn a_browser_walks_through_all_pages() {
     browser.sees("main", "no VMs yet");
     run(&["vm", "create", "db", "--image", "debian", "--label", &format!("note={MARKUP}")]);
     browser.sees("tbody", MARKUP);
-    browser.click("header .primary");
+    browser.press("header .primary");
     browser.type_into("[name=name]", "cache");
     run_shown_command(&env, &browser);
     browser.sees("tbody", "cache");
@@ -165,25 +165,25 @@ fn a_browser_walks_through_all_pages() {
     browser.sees("main", "Nothing matches");
 
     go(&browser, "documents");
-    browser.click("a[href='#/documents/config']");
+    browser.press("a[href='#/documents/config']");
     browser.sees("main", "has no keys");
-    browser.click("header .primary");
+    browser.press("header .primary");
     browser.type_into("[name=key]", "motd");
     browser.type_into("[name=value]", MARKUP);
     run_shown_command(&env, &browser);
-    browser.click("[aria-label='Edit motd']");
+    browser.press("[aria-label='Edit motd']");
     browser.type_into("[name=value]", "!");
     browser.submit();
     assert_eq!(run(&["doc", "get", "config", "motd"]).stdout, format!("{MARKUP}!"));
 
     go(&browser, "users");
-    browser.click("header .primary");
+    browser.press("header .primary");
     browser.type_into("[name=id]", TestEnv::new().run(&["client", "id"]).ends_with(0).stdout.trim());
     browser.type_into("[name=name]", MARKUP);
     browser.submit();
     browser.sees("tbody", MARKUP);
     go(&browser, "settings");
-    browser.click("[aria-label='Change the number of copies']");
+    browser.press("[aria-label='Change the number of copies']");
     browser.type_into("[name=copies]", "\u{e013}");
     browser.submit();
     browser.sees("dd:last-child", "3 nodes");
@@ -207,7 +207,7 @@ fn a_browser_walks_through_all_pages() {
 
 fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     go(browser, "transfers");
-    browser.click("[aria-label='Set limits of node 2']");
+    browser.press("[aria-label='Set limits of node 2']");
     browser.type_into("[name=down]", "128KiB/s");
     browser.submit();
     browser.sees("table[aria-label=limits]", "128 KiB/s");
@@ -216,41 +216,41 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     blake3::Hasher::new().finalize_xof().fill(&mut disk);
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     env.run(&["image", "import", "--name", "debian", &env.write("d.raw", disk), "--addr", &first.address]).ends_with(0);
-    browser.click("[aria-label='Pause debian to node 2']");
+    browser.press("[aria-label='Pause debian to node 2']");
     browser.sees("table[aria-label=transfers]", "paused");
     env.run(&["transfer", "limit", "--down", "none", "--node", "2", "--addr", &first.address]).ends_with(0);
-    browser.click("[aria-label='Resume debian to node 2']");
+    browser.press("[aria-label='Resume debian to node 2']");
     go(browser, "images");
     browser.sees("tbody .badge.good", "node 2");
 }
 
 fn operate_a_vm(browser: &Browser) {
     go(browser, "vms");
-    browser.click("header .primary");
+    browser.press("header .primary");
     browser.type_into("[name=name]", "web");
     browser.sees("dialog code", "blixard vm create web --image debian --vcpus 1 --memory 512M --addr 127.0.0.1:");
     browser.submit();
     browser.sees("tbody .badge", "running");
-    browser.click("header .primary");
+    browser.press("header .primary");
     browser.type_into("[name=name]", &format!("web{ENTER}"));
     browser.sees("dialog [role=alert]", "exists");
-    browser.click("dialog .buttons button:first-child");
+    browser.cancel();
 
-    browser.click("a[href='#/vms/web']");
+    browser.press("a[href='#/vms/web']");
     browser.sees("dl", "512 MiB");
-    browser.click(".tabs a[href$=console]");
+    browser.press(".tabs a[href$=console]");
     browser.sees(".terminal", "blixard-guest: ready");
     // The guest echoes its input. Here that includes a sequence that moves the cursor back over "xx".
     browser.type_into(".terminal textarea", &format!("{MARKUP} xx\u{e00c}[2Dok"));
     browser.sees(".terminal", &format!("{MARKUP} ok"));
-    browser.click(".tabs a[href$=log]");
+    browser.press(".tabs a[href$=log]");
     browser.sees(".log", &format!("{MARKUP} xxok"));
 
-    browser.click("[aria-label='Stop web']");
+    browser.press("[aria-label='Stop web']");
     browser.sees("h1 .badge", "stopped");
-    browser.click("[aria-label='Start web']");
+    browser.press("[aria-label='Start web']");
     browser.sees("h1 .badge", "running");
-    browser.click("[aria-label='Delete web']");
+    browser.press("[aria-label='Delete web']");
     browser.sees("dialog", "cannot be undone");
     browser.submit();
 }

@@ -149,25 +149,20 @@ impl Browser {
         }
     }
 
-    fn send_to(&self, selector: &str, action: &str, body: &Value) -> Result<(), String> {
-        let found = self.send("POST", "/element", &json!({ "using": "css selector", "value": selector }))?;
-        let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
-        self.send("POST", &format!("/element/{id}/{action}"), body).map(drop)
-    }
-
-    /// Waits for an element, and clicks it. Closes notices first, because they may cover it.
-    #[track_caller]
-    pub(crate) fn click(&self, selector: &str) {
-        self.until(selector, || {
-            self.evaluate("document.querySelectorAll('.notice:not(.bad) .close').forEach((close) => close.click())")?;
-            self.send_to(selector, "click", &json!({}))
-        });
-    }
-
     /// Waits for an element, and types into it.
     #[track_caller]
     pub(crate) fn type_into(&self, selector: &str, text: &str) {
-        self.until(selector, || self.send_to(selector, "value", &json!({ "text": text })));
+        self.until(selector, || {
+            let found = self.send("POST", "/element", &json!({ "using": "css selector", "value": selector }))?;
+            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+            self.send("POST", &format!("/element/{id}/value"), &json!({ "text": text })).map(drop)
+        });
+    }
+
+    /// Waits for a button or link, and activates it with the keyboard. A click could miss an element that moves.
+    #[track_caller]
+    pub(crate) fn press(&self, selector: &str) {
+        self.type_into(selector, &ENTER.to_string());
     }
 
     /// Returns the text of all elements that match.
@@ -186,7 +181,18 @@ impl Browser {
     /// Submits the open dialog, and waits until it has closed.
     #[track_caller]
     pub(crate) fn submit(&self) {
-        self.click("dialog .buttons button:last-child");
+        self.close_dialog("dialog .buttons button:last-child");
+    }
+
+    /// Cancels the open dialog, and waits until it has closed.
+    #[track_caller]
+    pub(crate) fn cancel(&self) {
+        self.close_dialog("dialog .buttons button:first-child");
+    }
+
+    #[track_caller]
+    fn close_dialog(&self, button: &str) {
+        self.press(button);
         self.until("the dialog", || if self.text("dialog").is_empty() { Ok(()) } else { Err("still open".to_owned()) });
     }
 
