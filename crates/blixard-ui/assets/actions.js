@@ -45,7 +45,8 @@ export function notify(text, line, isError) {
   const notices = document.getElementById("notices");
   notices.append(notice);
   if (notices.children.length > NOTICES_MAX) notices.firstChild.remove();
-  if (!isError) setTimeout(() => notice.matches(":hover, :focus-within") || notice.remove(), NOTICE_MS);
+  const expire = () => (notice.matches(":hover, :focus-within") ? setTimeout(expire, NOTICE_MS) : notice.remove());
+  if (!isError) setTimeout(expire, NOTICE_MS);
 }
 
 /** Describes a button that carries out an action at once. `subject` completes its label for screen readers. */

@@ -6,7 +6,7 @@
 import { setClusterFlags } from "./actions.js";
 import { logIn } from "./api.js";
 import { h, patch } from "./dom.js";
-import { clusterPage, nodePage } from "./pages/cluster.js";
+import { clusterPage, nodePage, quorum } from "./pages/cluster.js";
 import { documentPage, documentsPage } from "./pages/documents.js";
 import { imagesPage } from "./pages/images.js";
 import { auditPage, eventsPage } from "./pages/journal.js";
@@ -59,6 +59,7 @@ function draw() {
       h("div.connection", { role: "status" }, badge(state.isLive ? "live" : state.error ? "offline" : "connecting"))),
     h("main", { key: current.key },
       state.error && problem({ message: `this page may be out of date: ${state.error.message}` }),
+      state.cluster.value?.leader === null && quorum(state.cluster.value),
       current.view()));
 }
 

@@ -15,6 +15,7 @@ const FILES: &[(&str, &str)] = embed![
     "actions.js",
     "api.js",
     "app.js",
+    "chart.js",
     "dom.js",
     "format.js",
     "state.js",

@@ -1,7 +1,8 @@
 // The cluster at a glance, and one node.
 
 import { actionButton, command } from "../actions.js";
-import { call } from "../api.js";
+import { call, path } from "../api.js";
+import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
 import { count, duration, labels, mebibytes, sentence, sum } from "../format.js";
 import { nodes, state } from "../state.js";
@@ -20,11 +21,12 @@ function usage(node, [title, field, format]) {
   return meter(`${title} reserved on node ${node.id}`, used, capacity, `${format(used)} of ${format(capacity)}`);
 }
 
-function quorum({ leader, voters, voters_reachable: reachable, margin }) {
+/** Describes how many more voters may fail. */
+export function quorum({ leader, voters, voters_reachable: reachable, margin }) {
   const spare = (reachable ?? 0) - (Math.floor(voters / 2) + 1);
   const tone = leader === null || spare < 0 ? "bad" : spare === 0 ? "warn" : "good";
-  const detail = leader === null ? "There is no leader." : `Node ${leader} leads.`;
-  return h("p.banner", { key: "quorum", class: tone, role: "status" }, h("strong", `${sentence(margin)}.`), " ", detail);
+  const detail = leader === null ? " This is the last state that one node knows." : ` Node ${leader} leads.`;
+  return h("p.banner", { key: "quorum", class: tone, role: "status" }, h("strong", `${sentence(margin)}.`), detail);
 }
 
 function totals(cluster) {
@@ -56,7 +58,8 @@ export function clusterPage() {
   return () => [
     header("Cluster", command("cluster", "status")),
     loaded(state.cluster, (cluster) => [
-      quorum(cluster),
+      // Without a leader, every page begins with this.
+      cluster.leader !== null && quorum(cluster),
       totals(cluster),
       card("Nodes", list(cluster.nodes)),
       card("Latest events", latestEvents(state.events, 6)),
@@ -67,6 +70,7 @@ export function clusterPage() {
 export function nodePage(signal, name) {
   const id = Number(name);
   const list = vmTable("No VM is placed on this node.");
+  const history = historyCard((spanS) => path`/v1/history?node=${id}&span_s=${spanS}`, signal);
   const lead = actionButton("Transfer leadership", `to node ${id}`, {
     command: command("cluster", "transfer-leader", id),
     run: () => call("POST", "/v1/cluster/leader", { to: id }),
@@ -86,6 +90,7 @@ export function nodePage(signal, name) {
       })),
       card(`Reserved for ${count(node.vms, "VM")}`,
         facts(Object.fromEntries(RESOURCES.map((kind) => [kind[0], usage(node, kind)]))))),
+    history(),
     card("VMs", loaded(state.vms, (vms) => list(vms.filter((vm) => vm.node === id)))),
     card("Latest events", latestEvents(state.events.filter((event) => event.node === id), 10)),
   ];

@@ -2,6 +2,7 @@
 
 import { command } from "../actions.js";
 import { path } from "../api.js";
+import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
 import { bytes, labels, mebibytes, port, sentence } from "../format.js";
 import { resource, state, stream } from "../state.js";
@@ -50,10 +51,13 @@ function configuration(vm) {
 
 function detailsTab(signal, name) {
   const placement = resource(path`/v1/vms/${name}/explain`, signal, { on: /^(vm (placed|deleted|stopped)|node )/ });
+  const history = historyCard((spanS) => path`/v1/vms/${name}/history?span_s=${spanS}`, signal);
   const verdict = ({ node, text }) => h("li", nodeLink(node), h("span", sentence(text)));
   return (vm) => [
     h("div.columns", card("Status", status(vm)), card("Configuration", configuration(vm))),
-    vm.node === null && card("Placement", loaded(placement, ({ verdicts }) => h("ul.events", verdicts.map(verdict)))),
+    vm.node === null
+      ? card("Placement", loaded(placement, ({ verdicts }) => h("ul.events", verdicts.map(verdict))))
+      : history(),
     card("Latest events", latestEvents(state.events.filter((event) => event.vm === name), 10)),
   ];
 }

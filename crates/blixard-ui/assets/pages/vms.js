@@ -4,7 +4,7 @@ import { actionButton, command, confirmButton } from "../actions.js";
 import { call, path } from "../api.js";
 import { h } from "../dom.js";
 import { labels, mebibytes, time } from "../format.js";
-import { state } from "../state.js";
+import { nodes, state } from "../state.js";
 import { badge, card, header, loaded, nodeLink, table, tags, vmLink } from "../widgets.js";
 import { openCreateForm } from "./vm-form.js";
 
@@ -44,7 +44,11 @@ export function vmButtons(vm, hasAll) {
 }
 
 export function vmTable(empty) {
-  const reason = (vm) => ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", vm.reason);
+  function reason(vm) {
+    const isStale = nodes().some((node) => node.id === vm.node && node.state === "unreachable");
+    if (isStale) return h("div.reason", "last report; its node is unreachable");
+    return ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", vm.reason);
+  }
   const vmLabels = (vm) => labels(vm.options?.labels ?? {});
   return table({
     name: "VMs",

@@ -189,6 +189,9 @@ fn a_browser_walks_through_all_pages() {
     browser.sees("dd:last-child", "3 nodes");
     go(&browser, "audit");
     browser.sees("tbody", "rejected");
+    go(&browser, "nodes");
+    browser.press("a[href='#/nodes/1']");
+    browser.sees(".graph", "Memory");
     go(&browser, "events");
     browser.sees("tbody", "vm deleted");
     assert_eq!(browser.errors(), [""; 0]);

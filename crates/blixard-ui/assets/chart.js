@@ -1,0 +1,88 @@
+// Graphs of the key figures that a node stores about itself and its VMs.
+
+import { h } from "./dom.js";
+import { bytes, rate, time } from "./format.js";
+import { redraw, resource } from "./state.js";
+import { card, loaded } from "./widgets.js";
+
+/** Spans to choose from, in seconds. */
+const SPANS_S = { "1 hour": 3600, "6 hours": 21_600, "2 days": 172_800 };
+/** Size of a graph's coordinates. It is stretched to the space that it has. */
+const [WIDTH, HEIGHT] = [1000, 100];
+/** Steps between two samples from which the line is interrupted. */
+const GAP_STEPS = 2;
+/** Graphs, each with the least value at its top, so that noise stays small, and its lines by field. */
+const GRAPHS = [
+  { title: "Processors", format: (permille) => `${permille / 10} %`, top: 125, lines: { cpu_permille: "" } },
+  { title: "Memory", format: bytes, top: 2 ** 20, lines: { memory_bytes: "" } },
+  { title: "Disk", format: bytes, top: 2 ** 20, lines: { disk_bytes: "" } },
+  { title: "Network", format: rate, top: 2 ** 13, lines: { sent_bytes_per_s: "sent", received_bytes_per_s: "received" } },
+];
+
+/** Splits samples where the node or the VM did not run. */
+function withoutGaps({ samples, step_s: stepS }) {
+  const parts = [];
+  samples.forEach((sample, index) => {
+    if (index === 0 || sample.at - samples[index - 1].at > GAP_STEPS * stepS * 1000) parts.push([]);
+    parts.at(-1).push(sample);
+  });
+  return parts;
+}
+
+/** Describes a graph with the values of the sample nearest to `pointed`, a fraction of its width. */
+function graph({ title, format, top: leastTop, lines }, history, spanS, pointed, point) {
+  const fields = Object.keys(lines);
+  if (history.samples[0][fields[0]] === null) return null;
+  const highest = Math.max(...history.samples.flatMap((sample) => fields.map((field) => sample[field])));
+  const top = leastTop * 2 ** Math.max(0, Math.ceil(Math.log2(highest / leastTop)));
+  const x = (sample) => Math.max(0, WIDTH * (1 - (history.now - sample.at) / (spanS * 1000)));
+  const distance = (sample) => Math.abs(x(sample) - (pointed ?? 1) * WIDTH);
+  const shown = history.samples.reduce((best, sample) => (distance(sample) <= distance(best) ? sample : best));
+  const line = (field, index) => withoutGaps(history).map((part) => {
+    const points = part.map((sample) => `${x(sample)},${HEIGHT * (1 - sample[field] / top)}`).join(" ");
+    return h(`g.series-${index}`,
+      index === 0 && h("polygon", { points: `${x(part[0])},${HEIGHT} ${points} ${x(part.at(-1))},${HEIGHT}` }),
+      // The closing `h0` makes a single sample a dot.
+      h("path", { d: `M${points}h0` }));
+  });
+  const value = (field, index) => h(`span.series-${index}`, `${format(shown[field])} ${lines[field]}`);
+  const onpointermove = ({ clientX, currentTarget }) => {
+    const { left, width } = currentTarget.getBoundingClientRect();
+    point((clientX - left) / width);
+  };
+  const frame = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img" };
+  const label = `${title} over time, at most ${format(highest)}`;
+  return h("figure.graph",
+    h("figcaption", h("strong", title), fields.map(value)),
+    h("svg", { ...frame, "aria-label": label, onpointermove, onpointerleave: () => point(null) },
+      fields.map(line),
+      pointed !== null && h("line", { x1: x(shown), x2: x(shown), y2: HEIGHT })),
+    h("div.toolbar.hint", h("span", `0 to ${format(top)}`), h("time", time(shown.at))));
+}
+
+/** Follows the history at `urlOf(spanS)`, and returns a function that describes its graphs. */
+export function historyCard(urlOf, signal) {
+  let [spanS, history, controller, pointed] = [0, null, null, null];
+  function select(seconds) {
+    controller?.abort();
+    [spanS, controller] = [seconds, new AbortController()];
+    // Figures have no stream. A new sample is due after each step.
+    const rules = { on: /^(vm placed|node back)/, everyMs: (value) => value && value.step_s * 1000 };
+    history = resource(urlOf(spanS), AbortSignal.any([signal, controller.signal]), rules);
+    redraw();
+  }
+  function point(fraction) {
+    pointed = fraction;
+    redraw();
+  }
+  const button = ([text, seconds]) =>
+    h("button", { "aria-pressed": `${seconds === spanS}`, onclick: () => select(seconds) }, text);
+  const graphs = (value) =>
+    value.samples.length === 0
+      ? h("p.empty", "There are no figures for this time yet.")
+      : h("div.graphs", GRAPHS.map((kind) => graph(kind, value, spanS, pointed, point)));
+  select(Object.values(SPANS_S)[0]);
+  return () => card(null,
+    h("div.toolbar", h("h2", "Usage"), h("div.buttons", Object.entries(SPANS_S).map(button))),
+    loaded(history, graphs));
+}
