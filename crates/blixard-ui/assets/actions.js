@@ -77,14 +77,17 @@ export function openForm({ title, text, fields, submit, isDestructive, plan }) {
 
   function draw(line) {
     const confirm = h("button", { class: isDestructive ? "danger" : "primary", "aria-disabled": `${isBusy}` }, submit);
-    const form = h("form", { oninput: refresh, onsubmit },
+    const form = h(
+      "form",
+      { oninput: refresh, onsubmit },
       heading,
       text && h("p", text),
       fields && h("div.fields", fields),
       h("p.hint", "The same on the command line:"),
       commandLine(line),
       error && h("p.banner.bad", { role: "alert" }, sentence(error.message)),
-      h("div.buttons", close("Cancel"), confirm));
+      h("div.buttons", close("Cancel"), confirm),
+    );
     patch(dialog, form);
   }
 
@@ -137,7 +140,15 @@ export const textField = (label, name, text, rows) =>
 /** Describes a list to choose from. Each option is a value, or a value and its text. */
 export function choice(label, name, options, selected) {
   const option = ([value, text = value]) => h("option", { value, selected: value === selected }, text);
-  return h("label", label, h("select", { name }, options.map((item) => option([item].flat()))));
+  return h(
+    "label",
+    label,
+    h(
+      "select",
+      { name },
+      options.map((item) => option([item].flat())),
+    ),
+  );
 }
 
 export const checkbox = (label, name, checked) =>

@@ -43,7 +43,12 @@ function open() {
   const hasItem = itemPage && rest.length > 0;
   const controller = new AbortController();
   current?.controller.abort();
-  current = { section, controller, key: location.hash, view: (hasItem ? itemPage : listPage)(controller.signal, ...rest) };
+  current = {
+    section,
+    controller,
+    key: location.hash,
+    view: (hasItem ? itemPage : listPage)(controller.signal, ...rest),
+  };
   document.title = [hasItem && rest[0], title, "Blixard"].filter(Boolean).join(" · ");
   draw();
 }
@@ -51,16 +56,23 @@ function open() {
 function draw() {
   const link = ([section, [title]]) =>
     h("a", { href: `#/${section}`, "aria-current": section === current.section && "page" }, title);
-  patch(root,
+  patch(
+    root,
     h("button.skip", { onclick: focusHeading }, "Skip to the content"),
-    h("header.side",
+    h(
+      "header.side",
       h("div.brand", h("img", { src: "icon.svg", alt: "" }), "Blixard"),
       h("nav", { "aria-label": "Sections" }, [...SECTIONS].map(link)),
-      h("div.connection", { role: "status" }, badge(state.isLive ? "live" : state.error ? "offline" : "connecting"))),
-    h("main", { key: current.key },
+      h("div.connection", { role: "status" }, badge(state.isLive ? "live" : state.error ? "offline" : "connecting")),
+    ),
+    h(
+      "main",
+      { key: current.key },
       state.error && problem({ message: `this page may be out of date: ${state.error.message}` }),
       state.cluster.value?.leader === null && quorum(state.cluster.value),
-      current.view()));
+      current.view(),
+    ),
+  );
 }
 
 addEventListener("hashchange", () => {

@@ -16,7 +16,12 @@ const GRAPHS = [
   { title: "Processors", format: (permille) => `${permille / 10} %`, top: 125, lines: { cpu_permille: "" } },
   { title: "Memory", format: bytes, top: 2 ** 20, lines: { memory_bytes: "" } },
   { title: "Disk", format: bytes, top: 2 ** 20, lines: { disk_bytes: "" } },
-  { title: "Network", format: rate, top: 2 ** 13, lines: { sent_bytes_per_s: "sent", received_bytes_per_s: "received" } },
+  {
+    title: "Network",
+    format: rate,
+    top: 2 ** 13,
+    lines: { sent_bytes_per_s: "sent", received_bytes_per_s: "received" },
+  },
 ];
 
 /** Splits samples where the node or the VM did not run. */
@@ -38,13 +43,16 @@ function graph({ title, format, top: leastTop, lines }, history, spanS, pointed,
   const x = (sample) => Math.max(0, WIDTH * (1 - (history.now - sample.at) / (spanS * 1000)));
   const distance = (sample) => Math.abs(x(sample) - (pointed ?? 1) * WIDTH);
   const shown = history.samples.reduce((best, sample) => (distance(sample) <= distance(best) ? sample : best));
-  const line = (field, index) => withoutGaps(history).map((part) => {
-    const points = part.map((sample) => `${x(sample)},${HEIGHT * (1 - sample[field] / top)}`).join(" ");
-    return h(`g.series-${index}`,
-      index === 0 && h("polygon", { points: `${x(part[0])},${HEIGHT} ${points} ${x(part.at(-1))},${HEIGHT}` }),
-      // The closing `h0` makes a single sample a dot.
-      h("path", { d: `M${points}h0` }));
-  });
+  const line = (field, index) =>
+    withoutGaps(history).map((part) => {
+      const points = part.map((sample) => `${x(sample)},${HEIGHT * (1 - sample[field] / top)}`).join(" ");
+      return h(
+        `g.series-${index}`,
+        index === 0 && h("polygon", { points: `${x(part[0])},${HEIGHT} ${points} ${x(part.at(-1))},${HEIGHT}` }),
+        // The closing `h0` makes a single sample a dot.
+        h("path", { d: `M${points}h0` }),
+      );
+    });
   const value = (field, index) => h(`span.series-${index}`, `${format(shown[field])} ${lines[field]}`);
   const onpointermove = ({ clientX, currentTarget }) => {
     const { left, width } = currentTarget.getBoundingClientRect();
@@ -52,12 +60,17 @@ function graph({ title, format, top: leastTop, lines }, history, spanS, pointed,
   };
   const frame = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img" };
   const label = `${title} over time, at most ${format(highest)}`;
-  return h("figure.graph",
+  return h(
+    "figure.graph",
     h("figcaption", h("strong", title), fields.map(value)),
-    h("svg", { ...frame, "aria-label": label, onpointermove, onpointerleave: () => point(null) },
+    h(
+      "svg",
+      { ...frame, "aria-label": label, onpointermove, onpointerleave: () => point(null) },
       fields.map(line),
-      pointed !== null && h("line", { x1: x(shown), x2: x(shown), y2: HEIGHT })),
-    h("div.toolbar.hint", h("span", `0 to ${format(top)}`), h("time", time(shown.at))));
+      pointed !== null && h("line", { x1: x(shown), x2: x(shown), y2: HEIGHT }),
+    ),
+    h("div.toolbar.hint", h("span", `0 to ${format(top)}`), h("time", time(shown.at))),
+  );
 }
 
 /** Follows the history at `urlOf(spanS)`, and returns a function that describes its graphs. */
@@ -80,9 +93,15 @@ export function historyCard(urlOf, signal) {
   const graphs = (value) =>
     value.samples.length === 0
       ? h("p.empty", "There are no figures for this time yet.")
-      : h("div.graphs", GRAPHS.map((kind) => graph(kind, value, spanS, pointed, point)));
+      : h(
+          "div.graphs",
+          GRAPHS.map((kind) => graph(kind, value, spanS, pointed, point)),
+        );
   select(Object.values(SPANS_S)[0]);
-  return () => card(null,
-    h("div.toolbar", h("h2", "Usage"), h("div.buttons", Object.entries(SPANS_S).map(button))),
-    loaded(history, graphs));
+  return () =>
+    card(
+      null,
+      h("div.toolbar", h("h2", "Usage"), h("div.buttons", Object.entries(SPANS_S).map(button))),
+      loaded(history, graphs),
+    );
 }

@@ -12,14 +12,30 @@ const SEQUENCE_CHARS_MAX = 512;
 /** A control sequence with its parameters, a control string, or another escape sequence. */
 const SEQUENCE = /\x1b(?:\[([0-?]*)[ -/]*([@-~])|[\]P^_][^\x07\x1b]*(?:\x07|\x1b\\)|([ -/]+[0-~]|[0-OQ-Z\\`-~]))/y;
 const INCOMPLETE = /^\x1b(?:\[[0-?]*[ -/]*|[\]P^_][^\x07\x1b]*\x1b?|[ -/]*)$/;
-const PALETTE = ("#1b212c #f47067 #6bc46d #daaa3f #6cb6ff #dcbdfb #56d4dd #d5dbe5 " +
-  "#8592a3 #ff938a #8ddb8c #f2cc60 #96d0ff #eedcff #b3f0ff #ffffff").split(" ");
+const PALETTE = (
+  "#1b212c #f47067 #6bc46d #daaa3f #6cb6ff #dcbdfb #56d4dd #d5dbe5 " +
+  "#8592a3 #ff938a #8ddb8c #f2cc60 #96d0ff #eedcff #b3f0ff #ffffff"
+).split(" ");
 const CURSOR_KEYS = { ArrowUp: "A", ArrowDown: "B", ArrowRight: "C", ArrowLeft: "D", Home: "H", End: "F" };
 const KEYS = {
-  Enter: "\r", Backspace: "\x7f", Tab: "\t", Escape: "\x1b",
-  Insert: "\x1b[2~", Delete: "\x1b[3~", PageUp: "\x1b[5~", PageDown: "\x1b[6~",
-  F1: "\x1bOP", F2: "\x1bOQ", F3: "\x1bOR", F4: "\x1bOS", F5: "\x1b[15~",
-  F6: "\x1b[17~", F7: "\x1b[18~", F8: "\x1b[19~", F9: "\x1b[20~", F10: "\x1b[21~",
+  Enter: "\r",
+  Backspace: "\x7f",
+  Tab: "\t",
+  Escape: "\x1b",
+  Insert: "\x1b[2~",
+  Delete: "\x1b[3~",
+  PageUp: "\x1b[5~",
+  PageDown: "\x1b[6~",
+  F1: "\x1bOP",
+  F2: "\x1bOQ",
+  F3: "\x1bOR",
+  F4: "\x1bOS",
+  F5: "\x1b[15~",
+  F6: "\x1b[17~",
+  F7: "\x1b[18~",
+  F8: "\x1b[19~",
+  F9: "\x1b[20~",
+  F10: "\x1b[21~",
 };
 
 const clamp = (value, least, most) => Math.max(least, Math.min(most, value));
@@ -57,7 +73,9 @@ function changePen(before, codes) {
 function styleOf({ ink, paper, isBold, isUnderlined, isInverse }) {
   const [color, background] = isInverse ? [paper ?? PALETTE[0], ink ?? PALETTE[7]] : [ink, paper];
   const rules = [color && `color:${color}`, background && `background:${background}`];
-  return [...rules, isBold && "font-weight:bold", isUnderlined && "text-decoration:underline"].filter(Boolean).join(";");
+  return [...rules, isBold && "font-weight:bold", isUnderlined && "text-decoration:underline"]
+    .filter(Boolean)
+    .join(";");
 }
 
 /** Describes a line as runs of cells with one style. */
@@ -68,7 +86,10 @@ function describeLine(cells, cursor) {
     if (last?.style === style && !last.isCursor && !isCursor) last.text += character;
     else runs.push({ text: character, style, isCursor });
   });
-  return h("div", runs.map(({ text, style, isCursor }) => h("span", { style, class: isCursor && "cursor" }, text)));
+  return h(
+    "div",
+    runs.map(({ text, style, isCursor }) => h("span", { style, class: isCursor && "cursor" }, text)),
+  );
 }
 
 export class Terminal {
@@ -80,7 +101,19 @@ export class Terminal {
   #send = () => {};
   /** A console begins with earlier output. Its queries get no answers, so that looking at it types nothing. */
   #hasTyped = false;
-  #decoder; #rest; #lines; #mainLines; #x; #y; #saved; #top; #bottom; #pen; #style; #hasCursor; #hasApplicationKeys;
+  #decoder;
+  #rest;
+  #lines;
+  #mainLines;
+  #x;
+  #y;
+  #saved;
+  #top;
+  #bottom;
+  #pen;
+  #style;
+  #hasCursor;
+  #hasApplicationKeys;
 
   constructor(label) {
     // A text field receives composed characters, pasted text and the keyboards of phones.
@@ -201,7 +234,10 @@ export class Terminal {
   }
 
   #control(name, parameters) {
-    const numbers = parameters.replace("?", "").split(";").map((text) => parseInt(text, 10) || 0);
+    const numbers = parameters
+      .replace("?", "")
+      .split(";")
+      .map((text) => parseInt(text, 10) || 0);
     if (/^[<-?]/.test(parameters)) {
       if ("hl".includes(name)) numbers.forEach((mode) => this.#setMode(mode, name === "h"));
       return;
@@ -211,29 +247,50 @@ export class Terminal {
     const cells = Math.min(count, COLUMNS - x);
     const blank = [" ", styleOf({ paper: this.#pen.paper })];
     switch (name) {
-      case "A": return this.#move(x, y - count);
-      case "B": return this.#move(x, y + count);
-      case "C": return this.#move(x + count, y);
-      case "D": return this.#move(x - count, y);
-      case "E": return this.#move(0, y + count);
-      case "F": return this.#move(0, y - count);
-      case "G": return this.#move(count - 1, y);
-      case "d": return this.#move(x, count - 1);
-      case "H": case "f": return this.#move((numbers[1] || 1) - 1, count - 1);
+      case "A":
+        return this.#move(x, y - count);
+      case "B":
+        return this.#move(x, y + count);
+      case "C":
+        return this.#move(x + count, y);
+      case "D":
+        return this.#move(x - count, y);
+      case "E":
+        return this.#move(0, y + count);
+      case "F":
+        return this.#move(0, y - count);
+      case "G":
+        return this.#move(count - 1, y);
+      case "d":
+        return this.#move(x, count - 1);
+      case "H":
+      case "f":
+        return this.#move((numbers[1] || 1) - 1, count - 1);
       case "J":
         this.#lines.forEach((other, row) => (mode === 0 ? row > y : mode > 1 || row < y) && other.fill(blank));
         return this.#control("K", parameters);
-      case "K": return line.fill(blank, mode === 0 ? x : 0, mode === 1 ? x + 1 : COLUMNS);
-      case "X": return line.fill(blank, x, x + cells);
-      case "P": return line.copyWithin(x, x + cells).fill(blank, COLUMNS - cells);
-      case "@": return line.copyWithin(x + cells, x).fill(blank, x, x + cells);
-      case "L": return this.#scroll(y, -count);
-      case "M": return this.#scroll(y, count);
-      case "S": return this.#scroll(this.#top, count);
-      case "T": return this.#scroll(this.#top, -count);
-      case "s": return this.#escape("7");
-      case "u": return this.#escape("8");
-      case "n": return mode === 6 && this.#hasTyped && this.#type(`\x1b[${y + 1};${x + 1}R`);
+      case "K":
+        return line.fill(blank, mode === 0 ? x : 0, mode === 1 ? x + 1 : COLUMNS);
+      case "X":
+        return line.fill(blank, x, x + cells);
+      case "P":
+        return line.copyWithin(x, x + cells).fill(blank, COLUMNS - cells);
+      case "@":
+        return line.copyWithin(x + cells, x).fill(blank, x, x + cells);
+      case "L":
+        return this.#scroll(y, -count);
+      case "M":
+        return this.#scroll(y, count);
+      case "S":
+        return this.#scroll(this.#top, count);
+      case "T":
+        return this.#scroll(this.#top, -count);
+      case "s":
+        return this.#escape("7");
+      case "u":
+        return this.#escape("8");
+      case "n":
+        return mode === 6 && this.#hasTyped && this.#type(`\x1b[${y + 1};${x + 1}R`);
       case "r":
         this.#top = clamp(count - 1, 0, ROWS - 1);
         this.#bottom = clamp((numbers[1] || ROWS) - 1, this.#top, ROWS - 1);
@@ -250,7 +307,10 @@ export class Terminal {
     this.#history.append(...this.#scrolled.splice(0).map((cells) => element(describeLine(cells))));
     while (this.#history.children.length > SCROLLBACK_LINES_MAX) this.#history.firstChild.remove();
     const cursor = (row) => this.#hasCursor && row === this.#y && Math.min(this.#x, COLUMNS - 1);
-    patch(this.#screen, this.#lines.map((cells, row) => describeLine(cells, cursor(row))));
+    patch(
+      this.#screen,
+      this.#lines.map((cells, row) => describeLine(cells, cursor(row))),
+    );
     if (isAtEnd) box.scrollTop = box.scrollHeight;
     this.#isDrawPending = false;
   }

@@ -33,8 +33,11 @@ const KEY_RUNS = {
   0xcf: "End ArrowDown PageDown Insert Delete",
   0xdb: "MetaLeft MetaRight ContextMenu",
 };
-const SCAN_CODES = new Map(Object.entries(KEY_RUNS).flatMap(([first, names]) =>
-  names.split(/\s+/).map((name, index) => [name, Number(first) + index])));
+const SCAN_CODES = new Map(
+  Object.entries(KEY_RUNS).flatMap(([first, names]) =>
+    names.split(/\s+/).map((name, index) => [name, Number(first) + index]),
+  ),
+);
 
 const u16 = (number) => [(number >> 8) & 255, number & 255];
 const u32 = (number) => [...u16(number >> 16), ...u16(number)];
@@ -54,7 +57,7 @@ class Input {
   async bytes(length) {
     while (this.#length < length) await new Promise((wake) => (this.#wake = wake));
     const bytes = new Uint8Array(length);
-    for (let filled = 0; filled < length; ) {
+    for (let filled = 0; filled < length;) {
       const part = this.#chunks[0].subarray(0, length - filled);
       bytes.set(part, filled);
       filled += part.length;
@@ -119,28 +122,30 @@ export class Screen {
   constructor(label, onError) {
     const onPointer = (event) => this.#point(event, 0);
     this.#onError = onError;
-    this.element = element(h("canvas.screen", {
-      tabindex: 0,
-      role: "application",
-      "aria-label": label,
-      onkeydown: (event) => this.#onKey(event, true),
-      onkeyup: (event) => this.#onKey(event, false),
-      // The page gets no event for a key that is released elsewhere.
-      onblur: () => this.#pressed.forEach((code) => this.#key(code, false)),
-      onpointerdown: (event) => {
-        this.element.setPointerCapture(event.pointerId);
-        onPointer(event);
-      },
-      onpointerup: onPointer,
-      onpointermove: onPointer,
-      oncontextmenu: (event) => event.preventDefault(),
-      onwheel: (event) => {
-        if (document.activeElement !== this.element) return;
-        event.preventDefault();
-        this.#point(event, event.deltaY < 0 ? 8 : 16);
-        onPointer(event);
-      },
-    }));
+    this.element = element(
+      h("canvas.screen", {
+        tabindex: 0,
+        role: "application",
+        "aria-label": label,
+        onkeydown: (event) => this.#onKey(event, true),
+        onkeyup: (event) => this.#onKey(event, false),
+        // The page gets no event for a key that is released elsewhere.
+        onblur: () => this.#pressed.forEach((code) => this.#key(code, false)),
+        onpointerdown: (event) => {
+          this.element.setPointerCapture(event.pointerId);
+          onPointer(event);
+        },
+        onpointerup: onPointer,
+        onpointermove: onPointer,
+        oncontextmenu: (event) => event.preventDefault(),
+        onwheel: (event) => {
+          if (document.activeElement !== this.element) return;
+          event.preventDefault();
+          this.#point(event, event.deltaY < 0 ? 8 : 16);
+          onPointer(event);
+        },
+      }),
+    );
   }
 
   /** Starts a new connection, whose input goes to `send`. */
@@ -198,7 +203,7 @@ export class Screen {
     const encodings = [ENCODING.hextile, ENCODING.raw, ENCODING.desktopSize, ENCODING.extendedKeys];
     send(2, 0, u16(encodings.length), encodings.flatMap(u32));
     this.#send = send;
-    for (let isComplete = false; ; ) {
+    for (let isComplete = false; ;) {
       send(3, Number(isComplete), u32(0), u16(this.element.width), u16(this.element.height));
       isComplete = await this.#readUpdate(input);
       // A hidden tab has no frames, and so asks for no updates.
@@ -213,7 +218,7 @@ export class Screen {
 
   /** Reads messages up to the next update, and draws it. Returns false if a new size has cleared the canvas. */
   async #readUpdate(input) {
-    for (let kind; (kind = await input.number(1)) !== 0; ) {
+    for (let kind; (kind = await input.number(1)) !== 0;) {
       // Kind 2 is the bell.
       if (kind !== 2) throw unreadable(`sends a message of kind ${kind}`);
     }
@@ -228,7 +233,9 @@ export class Screen {
         isComplete = false;
       } else if (encoding === ENCODING.raw || encoding === ENCODING.hextile) {
         if (Math.max(width, height) > SIDE_PIXELS_MAX) throw unreadable("sends too large an update");
-        const pixels = await (encoding === ENCODING.raw ? input.pixels(width * height) : readHextile(input, width, height));
+        const pixels = await (encoding === ENCODING.raw
+          ? input.pixels(width * height)
+          : readHextile(input, width, height));
         if (pixels.length === 0) continue;
         this.element.getContext("2d").putImageData(new ImageData(new Uint8ClampedArray(pixels.buffer), width), x, y);
       } else if (encoding !== ENCODING.extendedKeys) throw unreadable(`uses encoding ${encoding}`);

@@ -16,7 +16,13 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 export const badge = (word) =>
   h("span.badge", { class: Object.keys(TONES).find((tone) => TONES[tone].includes(word)) }, word);
-export const tags = (texts) => (texts.length ? h("span.tags", texts.map((text) => h("span.tag", text))) : NONE);
+export const tags = (texts) =>
+  texts.length
+    ? h(
+        "span.tags",
+        texts.map((text) => h("span.tag", text)),
+      )
+    : NONE;
 export const nodeLink = (id) => (id == null ? NONE : h("a.whole", { href: `#/nodes/${id}` }, `node ${id}`));
 export const vmLink = (name) => h("a.name", { href: `#/vms/${name}` }, name);
 export const joined = (items) => (items.length ? items.map((item, index) => [index > 0 && ", ", item]) : NONE);
@@ -31,7 +37,10 @@ export const card = (title, ...content) => h("section.card", { key: title }, tit
 
 /** Describes pairs of a name and a value. Pairs without a value are left out. */
 export const facts = (pairs) =>
-  h("dl", Object.entries(pairs).map(([name, value]) => value != null && [h("dt", name), h("dd", value)]));
+  h(
+    "dl",
+    Object.entries(pairs).map(([name, value]) => value != null && [h("dt", name), h("dd", value)]),
+  );
 
 export function meter(label, value, max, text) {
   const bar = h("progress", { value, max: max || 1, "aria-label": label });
@@ -59,7 +68,10 @@ export function table({ name, key, columns, empty, hasFilter }) {
   function select(rows) {
     const words = view.filter.toLowerCase().split(" ").filter(Boolean);
     const matches = (row) => {
-      const text = columns.map(([, value]) => value?.(row) ?? "").join(" ").toLowerCase();
+      const text = columns
+        .map(([, value]) => value?.(row) ?? "")
+        .join(" ")
+        .toLowerCase();
       return words.every((word) => text.includes(word));
     };
     const found = words.length ? rows.filter(matches) : rows;
@@ -90,15 +102,24 @@ export function table({ name, key, columns, empty, hasFilter }) {
     const found = select(rows);
     const page = Math.max(0, Math.min(view.page, Math.ceil(found.length / PAGE_ROWS) - 1));
     const shown = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
-    const body = shown.map((row) => h("tr", { key: key(row) }, columns.map((column) => cell(row, column))));
+    const body = shown.map((row) =>
+      h(
+        "tr",
+        { key: key(row) },
+        columns.map((column) => cell(row, column)),
+      ),
+    );
     const oninput = ({ target }) => change({ filter: target.value });
     const label = `Filter ${name}`;
     return [
       hasFilter && h("input.filter", { type: "search", placeholder: label, "aria-label": label, oninput }),
       found.length === 0
         ? h("p.empty", rows.length ? "Nothing matches the filter." : empty)
-        : h("div.scroll", { tabindex: 0, role: "group", "aria-label": name },
-            h("table", { "aria-label": name }, h("thead", h("tr", columns.map(heading))), h("tbody", body))),
+        : h(
+            "div.scroll",
+            { tabindex: 0, role: "group", "aria-label": name },
+            h("table", { "aria-label": name }, h("thead", h("tr", columns.map(heading))), h("tbody", body)),
+          ),
       found.length > PAGE_ROWS && pager(page, found.length),
     ];
   };

@@ -11,7 +11,9 @@ macro_rules! embed {
 const FILES: &[(&str, &str)] = embed![
     "index.html",
     "icon.svg",
-    "style.css",
+    "layout.css",
+    "controls.css",
+    "data.css",
     "actions.js",
     "api.js",
     "app.js",

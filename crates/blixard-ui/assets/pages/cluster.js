@@ -31,15 +31,23 @@ export function quorum({ leader, voters, voters_reachable: reachable, margin }) 
 
 function totals(cluster) {
   const tile = (title, value, max, format, rest) =>
-    h("div.card.tile", h("h2", title), h("strong", format(value)), meter(title, value, max, `of ${format(max)} ${rest}`));
+    h(
+      "div.card.tile",
+      h("h2", title),
+      h("strong", format(value)),
+      meter(title, value, max, `of ${format(max)} ${rest}`),
+    );
   const total = (part, field) => sum(cluster.nodes, (node) => node[part][field]);
   const ready = cluster.nodes.filter((node) => node.state === "ready");
   const running = (state.vms.value ?? []).filter((vm) => phase(vm) === "running");
-  return h("div.tiles",
+  return h(
+    "div.tiles",
     tile("Nodes", ready.length, cluster.nodes.length, String, "ready"),
     tile("VMs", running.length, cluster.vms, String, "running"),
     RESOURCES.map(([title, field, format]) =>
-      tile(title, total("used", field), total("capacity", field), format, "reserved")));
+      tile(title, total("used", field), total("capacity", field), format, "reserved"),
+    ),
+  );
 }
 
 export function clusterPage() {
@@ -77,22 +85,38 @@ export function nodePage(signal, name) {
     done: `Node ${id} leads.`,
   });
   const details = (node) => [
-    h("div.columns",
-      card("Details", facts({
-        State: badge(node.state),
-        Role: node.role,
-        "Last contact": node.last_contact_ms === null ? null : `${duration(node.last_contact_ms)} ago`,
-        Version: node.version,
-        Labels: tags(labels(node.labels)),
-        Addresses: joined(node.addresses),
-        Relay: node.relay_url,
-        Key: h("code", node.endpoint_id),
-      })),
-      card(`Reserved for ${count(node.vms, "VM")}`,
-        facts(Object.fromEntries(RESOURCES.map((kind) => [kind[0], usage(node, kind)]))))),
+    h(
+      "div.columns",
+      card(
+        "Details",
+        facts({
+          State: badge(node.state),
+          Role: node.role,
+          "Last contact": node.last_contact_ms === null ? null : `${duration(node.last_contact_ms)} ago`,
+          Version: node.version,
+          Labels: tags(labels(node.labels)),
+          Addresses: joined(node.addresses),
+          Relay: node.relay_url,
+          Key: h("code", node.endpoint_id),
+        }),
+      ),
+      card(
+        `Reserved for ${count(node.vms, "VM")}`,
+        facts(Object.fromEntries(RESOURCES.map((kind) => [kind[0], usage(node, kind)]))),
+      ),
+    ),
     history(),
-    card("VMs", loaded(state.vms, (vms) => list(vms.filter((vm) => vm.node === id)))),
-    card("Latest events", latestEvents(state.events.filter((event) => event.node === id), 10)),
+    card(
+      "VMs",
+      loaded(state.vms, (vms) => list(vms.filter((vm) => vm.node === id))),
+    ),
+    card(
+      "Latest events",
+      latestEvents(
+        state.events.filter((event) => event.node === id),
+        10,
+      ),
+    ),
   ];
   return () => {
     const node = nodes().find((node) => node.id === id);

@@ -44,7 +44,10 @@ export function documentsPage(signal) {
 function openValueForm(name, key, text) {
   openForm({
     title: key ? `Edit ${key}` : "Add a key",
-    fields: [field("Key", "key", { required: true, value: key, readonly: Boolean(key) }), textField("Value", "value", text, 12)],
+    fields: [
+      field("Key", "key", { required: true, value: key, readonly: Boolean(key) }),
+      textField("Value", "value", text, 12),
+    ],
     submit: "Save",
     plan(values) {
       // A text field turns each line end into LF.
@@ -72,7 +75,11 @@ async function edit(name, key) {
 export function documentPage(signal, name) {
   const add = (entries, entry) => (entry.latest ? entries.set(entry.key, entry) : entries);
   const entries = stream(path`/v1/documents/${name}/watch`, signal, () => new Map(), add);
-  const present = (entries) => [...entries.keys()].sort().map((key) => entries.get(key)).filter((entry) => !entry.deleted);
+  const present = (entries) =>
+    [...entries.keys()]
+      .sort()
+      .map((key) => entries.get(key))
+      .filter((entry) => !entry.deleted);
   const buttons = ({ key }) => [
     h("button", { "aria-label": `Edit ${key}`, onclick: () => edit(name, key) }, "Edit"),
     confirmButton("Delete", key, "This deletes the key on all nodes. It cannot be undone.", {
@@ -97,6 +104,9 @@ export function documentPage(signal, name) {
   const addKey = h("button.primary", { onclick: () => openValueForm(name, "", "") }, "Add key");
   return () => [
     header(`Document ${name}`, command("doc", "ls", name), addKey),
-    card(null, loaded(entries, (entries) => list(present(entries)))),
+    card(
+      null,
+      loaded(entries, (entries) => list(present(entries))),
+    ),
   ];
 }

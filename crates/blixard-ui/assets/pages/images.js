@@ -12,9 +12,14 @@ const NAMES_MAX = 3;
 
 function copies(image) {
   const copy = (node, tone, note) => h("a.badge", { class: tone, href: `#/nodes/${node}` }, `node ${node}${note}`);
-  const held = (node) => (image.unreachable.includes(node) ? copy(node, "bad", ", unreachable") : copy(node, "good", ""));
+  const held = (node) =>
+    image.unreachable.includes(node) ? copy(node, "bad", ", unreachable") : copy(node, "good", "");
   const coming = image.wanted.filter((node) => !image.holders.includes(node));
-  return h("span.tags", image.holders.map(held), coming.map((node) => copy(node, "warn", ", fetching")));
+  return h(
+    "span.tags",
+    image.holders.map(held),
+    coming.map((node) => copy(node, "warn", ", fetching")),
+  );
 }
 
 function openCopyForm({ name, holders }) {

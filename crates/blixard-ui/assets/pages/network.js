@@ -27,7 +27,8 @@ const [WIDTH, HEIGHT] = [720, 400];
 
 const kind = (row) => KINDS[row.path] ?? [row.path, "none"];
 const route = (row) => (row.via.length ? `through node ${row.via.join(", ")}` : kind(row)[0]);
-const sample = (style) => h("svg.sample", { "aria-hidden": "true" }, h("line.path", { class: style, x2: 28, y1: 5, y2: 5 }));
+const sample = (style) =>
+  h("svg.sample", { "aria-hidden": "true" }, h("line.path", { class: style, x2: 28, y1: 5, y2: 5 }));
 
 /** Places the nodes on an ellipse, those of one site next to each other. */
 function layout() {
@@ -36,11 +37,13 @@ function layout() {
   const reach = sorted.length === 1 ? 0 : 1;
   // A triangle on the ellipse leaves its lower quarter empty.
   const middle = HEIGHT / 2 + (sorted.length === 3 ? HEIGHT / 12 : 0);
-  return new Map(sorted.map((node, index) => {
-    const angle = (2 * Math.PI * index) / sorted.length + (sorted.length === 2 ? Math.PI : -Math.PI / 2);
-    const x = WIDTH / 2 + reach * (WIDTH / 2 - 90) * Math.cos(angle);
-    return [node.id, { node, x, y: middle + reach * (HEIGHT / 2 - 50) * Math.sin(angle) }];
-  }));
+  return new Map(
+    sorted.map((node, index) => {
+      const angle = (2 * Math.PI * index) / sorted.length + (sorted.length === 2 ? Math.PI : -Math.PI / 2);
+      const x = WIDTH / 2 + reach * (WIDTH / 2 - 90) * Math.cos(angle);
+      return [node.id, { node, x, y: middle + reach * (HEIGHT / 2 - 50) * Math.sin(angle) }];
+    }),
+  );
 }
 
 function map(rows, selected, select) {
@@ -53,28 +56,41 @@ function map(rows, selected, select) {
     const hasLabel = lines.length <= LABELS_MAX && row.round_trip_us !== null;
     // The width grows with the logarithm of the traffic.
     const width = Math.max(1.5, Math.log10(1 + row.sent_bytes_per_s + row.received_bytes_per_s) - 2);
-    return h("g",
+    return h(
+      "g",
       h("title", `Node ${row.from} to node ${row.node}: ${route(row)}, ${roundTrip(row.round_trip_us)}`),
       h("line.path", { class: kind(row)[1], x1: a.x, y1: a.y, x2: b.x, y2: b.y, "stroke-width": width }),
       // Labels are off centre, because diagonals cross there.
-      hasLabel && h("text.label", { x: a.x + 0.42 * (b.x - a.x), y: a.y + 0.42 * (b.y - a.y) }, roundTrip(row.round_trip_us)));
+      hasLabel &&
+        h("text.label", { x: a.x + 0.42 * (b.x - a.x), y: a.y + 0.42 * (b.y - a.y) }, roundTrip(row.round_trip_us)),
+    );
   }
   function point({ node, x, y }) {
     const onclick = () => select(node.id === selected ? null : node.id);
     const onkeydown = (event) => [" ", "Enter"].includes(event.key) && (event.preventDefault(), onclick());
     const note = [node.role === "leader" && "leader", node.state !== "ready" && node.state, node.labels.site];
     const button = { role: "button", tabindex: 0, "aria-pressed": `${node.id === selected}` };
-    return h("g.node", { key: node.id, class: node.state, transform: `translate(${x} ${y})`, onclick, onkeydown, ...button },
+    return h(
+      "g.node",
+      { key: node.id, class: node.state, transform: `translate(${x} ${y})`, onclick, onkeydown, ...button },
       h("title", `Node ${node.id}, ${node.state}`),
       h("circle", { r: radius }),
       h("text", { "font-size": Math.max(10, radius * 0.7) }, node.id),
       places.size <= 2 * MESH_NODES_MAX &&
-        h("text.label", { y: (y < HEIGHT / 2 ? -1 : 1) * (radius + 13) }, note.filter(Boolean).join(" · ")));
+        h("text.label", { y: (y < HEIGHT / 2 ? -1 : 1) * (radius + 13) }, note.filter(Boolean).join(" · ")),
+    );
   }
   return [
-    h("svg.map", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "group", "aria-label": "Map of the nodes" },
-      lines.map(line), [...places.values()].map(point)),
-    h("div.legend", Object.entries(LEGEND).map(([style, text]) => h("span", sample(style), text))),
+    h(
+      "svg.map",
+      { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "group", "aria-label": "Map of the nodes" },
+      lines.map(line),
+      [...places.values()].map(point),
+    ),
+    h(
+      "div.legend",
+      Object.entries(LEGEND).map(([style, text]) => h("span", sample(style), text)),
+    ),
   ];
 }
 
@@ -106,7 +122,11 @@ export function networkPage(signal) {
       ["To", (row) => row.node, (row) => nodeLink(row.node)],
       ["Path", route, (row) => [h("span.whole", sample(kind(row)[1]), route(row)), h("div.hint", row.path_reason)]],
       ["Round trip", (row) => row.round_trip_us, (row) => roundTrip(row.round_trip_us)],
-      ["Loss", (row) => row.lost_permille, (row) => (row.lost_permille === null ? NONE : h("span.whole", `${row.lost_permille / 10} %`))],
+      [
+        "Loss",
+        (row) => row.lost_permille,
+        (row) => (row.lost_permille === null ? NONE : h("span.whole", `${row.lost_permille / 10} %`)),
+      ],
       speed("Sent", "sent_bytes_per_s"),
       speed("Received", "received_bytes_per_s"),
     ],

@@ -27,10 +27,19 @@ function setting(name, value, input, words) {
 }
 
 function settings({ cluster_id: id, settings: { voters, copies } }) {
-  const copiesInput = field("Copies of each image", "copies", { type: "number", min: 1, value: copies, required: true });
+  const copiesInput = field("Copies of each image", "copies", {
+    type: "number",
+    min: 1,
+    value: copies,
+    required: true,
+  });
   return facts({
     Id: h("code", id),
-    Voters: setting("voters", voters, choice("Voters", "voters", [1, 3, 5, 7], voters), ["cluster", "voters", "--count"]),
+    Voters: setting("voters", voters, choice("Voters", "voters", [1, 3, 5, 7], voters), [
+      "cluster",
+      "voters",
+      "--count",
+    ]),
     "Copies of each image": setting("copies", copies, copiesInput, ["cluster", "set", "--copies"]),
   });
 }
@@ -82,7 +91,11 @@ export function settingsPage(signal) {
     ],
   });
   return () => [
-    header("Settings", command("cluster", "status"), h("button.primary", { onclick: openTokenForm }, "Create join token")),
+    header(
+      "Settings",
+      command("cluster", "status"),
+      h("button.primary", { onclick: openTokenForm }, "Create join token"),
+    ),
     h("div.columns", card("Cluster", loaded(state.cluster, settings)), card("This browser", themeChoice())),
     card("Join tokens", loaded(tokens, list)),
   ];

@@ -46,7 +46,9 @@ function buttons({ image, node, state, priority }) {
 }
 
 function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down }) {
-  const others = nodes().filter(({ id }) => id !== node).map(({ id }) => [id, `node ${id}`]);
+  const others = nodes()
+    .filter(({ id }) => id !== node)
+    .map(({ id }) => [id, `node ${id}`]);
   openForm({
     title: `Limit the transfers of node ${node}`,
     fields: [
@@ -56,12 +58,23 @@ function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down 
     ],
     submit: "Set limits",
     plan: ({ up, down, peer }) => ({
-      command: command("transfer", "limit", "--up", up || "none", "--down", down || "none", flag("--peer", peer), "--node", node),
-      run: () => call("PUT", path`/v1/transfers/limits?node=${node}`, {
-        peer: peer ? Number(peer) : null,
-        up_bytes_per_s: parseRate(up),
-        down_bytes_per_s: parseRate(down),
-      }),
+      command: command(
+        "transfer",
+        "limit",
+        "--up",
+        up || "none",
+        "--down",
+        down || "none",
+        flag("--peer", peer),
+        "--node",
+        node,
+      ),
+      run: () =>
+        call("PUT", path`/v1/transfers/limits?node=${node}`, {
+          peer: peer ? Number(peer) : null,
+          up_bytes_per_s: parseRate(up),
+          down_bytes_per_s: parseRate(down),
+        }),
       done: `The limits of node ${node} are set.`,
     }),
   });
@@ -87,7 +100,11 @@ export function transfersPage(signal) {
     columns: [
       ["Image", (row) => row.image, (row) => [h("span.name", row.image), h("div.hint", REASONS[row.priority])]],
       ["To", (row) => row.node, (row) => nodeLink(row.node)],
-      ["From", (row) => row.sources, (row) => [joined(row.holders.map(nodeLink)), h("div.hint", `${row.sources} sending`)]],
+      [
+        "From",
+        (row) => row.sources,
+        (row) => [joined(row.holders.map(nodeLink)), h("div.hint", `${row.sources} sending`)],
+      ],
       ["State", (row) => row.state, (row) => [badge(row.state), row.failure && h("div.hint", row.failure)]],
       ["Progress", (row) => Math.round((100 * row.bytes_done) / row.bytes_total), progress],
       ["Actions", null, buttons],
@@ -96,7 +113,10 @@ export function transfersPage(signal) {
   function traffic(field) {
     return (row) => {
       const peers = reports.value?.find(({ node }) => node === row.node)?.stats.peers ?? [];
-      return sum(peers.filter(({ peer }) => !row.peer || peer === row.peer), (peer) => peer[field]);
+      return sum(
+        peers.filter(({ peer }) => !row.peer || peer === row.peer),
+        (peer) => peer[field],
+      );
     };
   }
   const total = (title, value) => [title, value, (row) => bytes(value(row))];

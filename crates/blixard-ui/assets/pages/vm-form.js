@@ -12,7 +12,11 @@ const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 const DEFAULT_RESTART = "on-failure";
 
 const words = (text) => text.split(/[\s,]+/).filter(Boolean);
-const lines = (text) => text.split("\n").map((line) => line.trim()).filter(Boolean);
+const lines = (text) =>
+  text
+    .split("\n")
+    .map((line) => line.trim())
+    .filter(Boolean);
 const sizeMib = (text) => (text ? parseInt(text, 10) * 1024 ** "MGT".indexOf(text.at(-1)) : null);
 
 function publishedPort(text) {
@@ -46,7 +50,10 @@ async function create(values) {
 }
 
 function commandOf(values) {
-  const line = command("vm", "create", values.name || "NAME",
+  const line = command(
+    "vm",
+    "create",
+    values.name || "NAME",
     flag("--image", values.image),
     flag("--vcpus", values.vcpus),
     flag("--memory", values.memory),
@@ -57,7 +64,8 @@ function commandOf(values) {
     values.restart !== DEFAULT_RESTART && flag("--restart", values.restart),
     values.userData ? flag("--user-data", "/dev/stdin") : null,
     values.screen && "--screen",
-    !values.start && "--no-start");
+    !values.start && "--no-start",
+  );
   return values.userData ? `printf %s ${quote(values.userData)} | ${line}` : line;
 }
 
@@ -84,7 +92,11 @@ export async function openCreateForm() {
   }
   const fields = [
     field("Name", "name", { required: true, ...NAME }),
-    choice("Image", "image", images.map((image) => image.name)),
+    choice(
+      "Image",
+      "image",
+      images.map((image) => image.name),
+    ),
     field("Processors", "vcpus", { type: "number", min: 1, value: 1, required: true }),
     field("Memory", "memory", { value: "512M", required: true, ...SIZE }),
     field("Disk", "disk", { placeholder: "size of the image", ...SIZE }),

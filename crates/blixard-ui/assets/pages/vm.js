@@ -56,9 +56,18 @@ function detailsTab(signal, name) {
   return (vm) => [
     h("div.columns", card("Status", status(vm)), card("Configuration", configuration(vm))),
     vm.node === null
-      ? card("Placement", loaded(placement, ({ verdicts }) => h("ul.events", verdicts.map(verdict))))
+      ? card(
+          "Placement",
+          loaded(placement, ({ verdicts }) => h("ul.events", verdicts.map(verdict))),
+        )
       : history(),
-    card("Latest events", latestEvents(state.events.filter((event) => event.vm === name), 10)),
+    card(
+      "Latest events",
+      latestEvents(
+        state.events.filter((event) => event.vm === name),
+        10,
+      ),
+    ),
   ];
 }
 
@@ -66,7 +75,12 @@ export function vmPage(signal, name, part) {
   const tab = TABS.has(part) ? part : "";
   const [, verb, openTab] = TABS.get(tab);
   const content = openTab(signal, name);
-  const watched = stream(path`/v1/vms/${name}/watch`, signal, () => undefined, (_, vm) => vm);
+  const watched = stream(
+    path`/v1/vms/${name}/watch`,
+    signal,
+    () => undefined,
+    (_, vm) => vm,
+  );
   const link = ([part, [title]]) =>
     h("a", { href: `#/vms/${name}/${part}`, "aria-current": part === tab && "page" }, title);
   return () => {

@@ -30,11 +30,13 @@ export function vmButtons(vm, hasAll) {
   return [
     isOff ? powerButton(vm, "Start", "starts") : powerButton(vm, "Stop", "stops", {}),
     hasAll && !isOff && powerButton(vm, "Restart", "restarts", {}),
-    hasAll && isActive && confirmButton("Force off", vm.name, "The guest loses data that it has not written.", {
-      command: command("vm", "stop", vm.name, "--force"),
-      run: () => call("POST", path`/v1/vms/${vm.name}/stop`, { timeout_ms: 0 }),
-      done: `VM ${vm.name} is forced off.`,
-    }),
+    hasAll &&
+      isActive &&
+      confirmButton("Force off", vm.name, "The guest loses data that it has not written.", {
+        command: command("vm", "stop", vm.name, "--force"),
+        run: () => call("POST", path`/v1/vms/${vm.name}/stop`, { timeout_ms: 0 }),
+        done: `VM ${vm.name} is forced off.`,
+      }),
     confirmButton("Delete", vm.name, `${loss} It cannot be undone.`, {
       command: command("vm", "delete", vm.name),
       run: () => call("DELETE", path`/v1/vms/${vm.name}`),
