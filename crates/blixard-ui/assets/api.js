@@ -2,6 +2,8 @@
 
 /** Wait before a stream that has ended is opened again. */
 const RECONNECT_MS = 2000;
+/** Most tries of a request whose connection is lost. */
+const TRIES_MAX = 3;
 
 /** Error with the kind and message of a fault of the API. */
 class Fault extends Error {
@@ -18,8 +20,24 @@ const csrf = () => localStorage.getItem("csrf") ?? "none";
 /** Builds a path, and escapes each value in it: path`/v1/vms/${name}`. */
 export const path = (parts, ...values) => String.raw(parts, ...values.map(encodeURIComponent));
 
-/** Sends a request and returns the response. A string is sent as it is, another body as JSON. Throws each fault. */
+/**
+ * Sends a request and returns the response. A string is sent as it is, another body as JSON. Throws each fault.
+ * A request whose outcome is unknown is repeated with the same id, so that all tries have one effect.
+ */
 export async function send(method, url, body, headers = {}) {
+  const id = crypto.randomUUID().replaceAll("-", "");
+  for (let tries = 1, lost; ; tries++) {
+    try {
+      return await sendOnce(method, url, body, { "x-blixard-request": id, ...headers });
+    } catch (error) {
+      // The error of a later try does not say whether the lost one took effect.
+      if (error.kind !== "unknown" || tries === TRIES_MAX) throw lost ?? error;
+      lost = error;
+    }
+  }
+}
+
+async function sendOnce(method, url, body, headers) {
   const isJson = typeof body === "object";
   const response = await fetch(url, {
     method,

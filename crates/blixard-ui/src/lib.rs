@@ -23,8 +23,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use blixard_api::headers::REQUEST_HEADER;
 use blixard_api::{Client, Fault, FaultKind, Proxy};
-use http::{HeaderValue, Method, Request, header};
+use http::{HeaderName, HeaderValue, Method, Request, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -113,8 +114,9 @@ impl Dashboard {
         } else if path.starts_with("/v1/") {
             // Nodes must not learn the secrets of the session, or cookies of other programs on this host.
             let headers = std::mem::take(request.headers_mut());
-            let kept = headers.get(header::CONTENT_TYPE).map(|value| (header::CONTENT_TYPE, value.clone()));
-            request.headers_mut().extend(kept);
+            for name in [header::CONTENT_TYPE, HeaderName::from_static(REQUEST_HEADER)] {
+                request.headers_mut().extend(headers.get(&name).cloned().map(|value| (name, value)));
+            }
             self.proxy.forward(request).await
         } else {
             Fault::new(FaultKind::NotFound, format!("the dashboard has no page {path}")).into_response()

@@ -100,6 +100,8 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
     assert_eq!(status(read, &[host, cookie, token]), 200);
     assert_eq!(status(read, &["Host: localhost:8420", cookie, token]), 200, "through a forwarded port");
     assert_eq!(status(write, &[host, origin, cookie, token]), 200);
+    let with_bad_id: [&str; 5] = [host, origin, cookie, token, "x-blixard-request: bad"];
+    assert_eq!(status("POST /v1/vms/web/start", &with_bad_id), 400, "the node gets the id of the request");
     assert_eq!(status(socket, &[host, origin, cookie, upgrade, protocol]), 101);
     assert_eq!(status("GET /../Cargo.toml", &[host, cookie, token]), 404);
     let page = request(dashboard.address(), "GET /", &[host], "");
@@ -202,6 +204,7 @@ fn a_browser_walks_through_all_pages() {
         go(&browser, "nodes");
         browser.sees(".banner.good", "leads");
         browser.sees(".tile strong", "35");
+        browser.evaluate("document.getElementById('notices').replaceChildren()").unwrap();
         std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/dashboard.png"), browser.screenshot()).unwrap();
     }
     drop(dashboard);

@@ -99,7 +99,7 @@ impl Browser {
         eventually("chromedriver", || TcpStream::connect(&browser.address).ok());
         let arguments = [
             "--headless",
-            "--window-size=1280,860",
+            "--window-size=1280,920",
             "--remote-debugging-pipe",
             &format!("--user-data-dir={}", browser.home.path().join("profile").display()),
             // Tests run as root, and in containers without a graphics card and with little shared memory.
