@@ -46,7 +46,7 @@ fn every_command_shows_examples() {
                     share|doc watch|doctor|events|fetch|image cache|image delete|image explain|image export|image \
                     fetch|image gc|image import|image list|image pin|image search|image show|image unpin|image verify|net \
                     check|node|peer list|peer path|peer ping|peer trace|relay|run|share|ssh-config|transfer cancel|transfer \
-                    limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|version|vm \
+                    limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm \
                     console|vm cp|vm create|vm delete|vm exec|vm explain|vm forward|vm list|vm logs|vm rename|vm \
                     restart|vm screen|vm set|vm ssh|vm start|vm status|vm stop";
     assert_eq!(seen.join("|"), expected);
