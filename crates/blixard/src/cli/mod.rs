@@ -402,6 +402,7 @@ mod tests {
         "blixard fetch",
         "blixard guard",
         "blixard image export",
+        "blixard logs export",
         "blixard man",
         "blixard node",
         "blixard relay",
@@ -409,6 +410,7 @@ mod tests {
         "blixard run",
         "blixard ssh-config",
         "blixard top",
+        "blixard ui",
         "blixard version",
         "blixard vm console",
         "blixard vm cp",
@@ -424,7 +426,7 @@ mod tests {
     #[test]
     fn all_results_have_the_same_formats() {
         visit(&Cli::command(), "blixard", &|command, path| {
-            let is_group = command.get_subcommands().next().is_some();
+            let is_group = command.is_subcommand_required_set();
             let format = command.get_arguments().find(|argument| argument.get_id() == "format");
             let Some(format) = format else {
                 return assert!(is_group || WITHOUT_FORMAT.contains(&path), "{path} has no -o FORMAT");

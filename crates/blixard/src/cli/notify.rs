@@ -8,6 +8,7 @@ use blixard_core::limits::RECIPIENT_URL_BYTES_MAX;
 use blixard_core::{Recipient, RecipientKind, RecipientName, Topic};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use serde_json::json;
 
 use super::connect::NodeAddress;
 use super::output::{self, Output, Table};
@@ -36,6 +37,8 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         /// Set the name of the recipient. Default: its kind.
         #[arg(long, value_name = "NAME")]
         name: Option<RecipientName>,
+        #[command(flatten)]
+        output: Output,
     },
     /// List the recipients, with the notifications that wait for each and the reason.
     #[command(after_help = "Examples:
@@ -52,6 +55,8 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         /// The recipient. Default: all.
         #[arg(value_name = "NAME")]
         name: Option<RecipientName>,
+        #[command(flatten)]
+        output: Output,
     },
     /// Remove a recipient.
     #[command(after_help = "Examples:
@@ -60,6 +65,8 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         /// The recipient.
         #[arg(value_name = "NAME")]
         name: RecipientName,
+        #[command(flatten)]
+        output: Output,
     },
 }
 
@@ -88,27 +95,28 @@ fn read_url(url: String) -> anyhow::Result<String> {
 /// Runs `blixard notify`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Add { kind, url, on, name } => {
+        Verb::Add { kind, url, on, name, output } => {
             let name = name.map_or_else(|| kind.word().parse(), Ok)?;
             let topics = if on.is_empty() { Topic::ALL.into() } else { on.into_iter().collect() };
             client.add_recipient(&name, &Recipient { kind, url: read_url(url)?, topics }).await?;
-            output::print(format!("added recipient {name}; `blixard notify test {name}` sends it a test\n").as_bytes())
+            let text = format!("added recipient {name}; `blixard notify test {name}` sends it a test\n");
+            output.show(&json!({ "added": name }), |_| text, |_| vec![&name])
         }
         Verb::List { output } => {
             let names = |recipients: &Vec<RecipientView>| recipients.iter().map(|it| it.name.clone()).collect();
             output.show(&client.recipients().await?, |recipients| table(recipients), names)
         }
-        Verb::Test { name } => test(client, name).await,
-        Verb::Remove { name } => {
+        Verb::Test { name, output } => test(client, name, output).await,
+        Verb::Remove { name, output } => {
             client.remove_recipient(&name).await?;
-            output::print(format!("removed recipient {name}\n").as_bytes())
+            output.show(&json!({ "removed": name }), |_| format!("removed recipient {name}\n"), |_| vec![&name])
         }
     })
     .await
 }
 
 /// Tests one recipient or all. A failure does not keep the others from being tested.
-async fn test(client: &Client, name: Option<RecipientName>) -> anyhow::Result<()> {
+async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> anyhow::Result<()> {
     let names = match name {
         Some(name) => vec![name],
         None => client.recipients().await?.into_iter().map(|recipient| recipient.name).collect(),
@@ -116,13 +124,15 @@ async fn test(client: &Client, name: Option<RecipientName>) -> anyhow::Result<()
     if names.is_empty() {
         bail!(Failure::new(Exit::NotFound, "there are no recipients").next_step("add one with `blixard notify add`"));
     }
-    let mut failure: Option<anyhow::Error> = None;
+    let (mut accepted, mut failure) = (Vec::new(), None::<anyhow::Error>);
     for name in names {
         match client.test_recipient(&name).await {
-            Ok(()) => output::print(format!("the server of {name} has accepted the test\n").as_bytes())?,
+            Ok(()) => accepted.push(name),
             Err(error) => failure.replace(error.into()).iter().for_each(|earlier| output::report(earlier, None)),
         }
     }
+    let text = accepted.iter().map(|name| format!("the server of {name} has accepted the test\n")).collect();
+    output.show(&json!({ "accepted": accepted }), |_| text, |_| accepted.clone())?;
     failure.map_or(Ok(()), Err)
 }
 

@@ -44,8 +44,9 @@ fn every_command_shows_examples() {
                     voters|completions|config show|context add|context list|context remove|context show|context \
                     use|doc create|doc delete|doc export|doc get|doc join|doc leave|doc list|doc ls|doc set|doc \
                     share|doc watch|doctor|events|fetch|image cache|image delete|image explain|image export|image \
-                    fetch|image gc|image import|image list|image pin|image search|image show|image unpin|image verify|net \
-                    check|node|peer list|peer path|peer ping|peer trace|relay|run|share|ssh-config|transfer cancel|transfer \
+                    fetch|image gc|image import|image list|image pin|image search|image show|image unpin|image verify|logs \
+                    export|net check|node|notify add|notify list|notify remove|notify test|peer list|peer path|peer \
+                    ping|peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer \
                     limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm \
                     console|vm cp|vm create|vm delete|vm exec|vm explain|vm forward|vm list|vm logs|vm rename|vm \
                     restart|vm screen|vm set|vm ssh|vm start|vm status|vm stop";
