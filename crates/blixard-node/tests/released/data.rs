@@ -20,6 +20,16 @@ fn unpack() -> Result<TempDir> {
     Ok(dir)
 }
 
+/// Moves the end of the recorded share to the year 2286, in the node's file and in the release's listing. The share was
+/// made for one day, and the result of a test must not depend on the date.
+fn extend_share(dir: &Path) -> Result<()> {
+    let end = listed(dir, "share --list")?[0]["shares"][0]["expires_at"].to_string();
+    for path in ["node/shares.json", "listed/share --list"].map(|file| dir.join(file)) {
+        std::fs::write(&path, std::fs::read_to_string(&path)?.replace(&end, "9999999999999"))?;
+    }
+    Ok(())
+}
+
 /// Returns the output of a command of the release.
 fn listed(dir: &Path, command: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&std::fs::read(dir.join("listed").join(command))?)?)
@@ -54,6 +64,7 @@ async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_has_everything_that_the_release_stored() -> Result<()> {
     let dir = unpack()?;
+    extend_share(dir.path())?;
     let (node, client) = start_node(dir.path(), 1).await?;
     let risen = async {
         while client.feature_level(false).await?.level == 1 {
