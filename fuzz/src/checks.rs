@@ -135,8 +135,10 @@ pub(crate) fn document_key(input: &[u8], encoded: &[u8]) -> CheckResult {
 
 pub(crate) fn order(input: &[u8], _: &[u8]) -> CheckResult {
     let Some(value) = json(input) else { return Ok(()) };
-    match value["order"].as_str() {
-        Some("stop") => ensure(value["timeout_ms"].is_u64(), "a stop has no timeout"),
+    // serde also reads the fields of an object from an array of their values.
+    let field = |name: &str, place: usize| if value.is_array() { &value[place] } else { &value[name] };
+    match field("order", 0).as_str() {
+        Some("stop") => ensure(field("timeout_ms", 1).is_u64(), "a stop has no timeout"),
         Some("kill" | "settle") => Ok(()),
         _ => Err("its order is unknown".to_owned()),
     }
