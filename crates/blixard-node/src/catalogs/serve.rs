@@ -25,8 +25,11 @@ impl Catalogs {
 
     async fn serve(self, connection: Connection) {
         let peer = EndpointId(*connection.remote_id().as_bytes());
+        // Must outlive a refusal: a dropped stream ends normally, and the client would miss the reason.
+        let mut reply_stream = None;
         let shown = timeout(SECRET_TIMEOUT, async {
-            let (mut send, mut recv) = connection.accept_bi().await.ok()?;
+            let (send, mut recv) = connection.accept_bi().await.ok()?;
+            let send = reply_stream.insert(send);
             let shown: [u8; SECRET_BYTES] = recv.read_to_end(SECRET_BYTES).await.ok()?.try_into().ok()?;
             if self.grants_access(&shown) {
                 send.write_all(OPENED).await.ok()?;

@@ -50,9 +50,13 @@ impl CloseReason {
 /// Serves a connection until it has no more requests or fails.
 pub(super) async fn serve(shares: Shares, connection: Connection) {
     let peer = EndpointId(*connection.remote_id().as_bytes());
+    // Must outlive the connection: a dropped stream ends normally, so that the client could read a short answer before
+    // it learns why the connection was closed.
+    let mut reply_stream = None;
     let end = loop {
         let received = timeout(REQUEST_TIMEOUT, async {
             let (send, mut recv) = connection.accept_bi().await.ok()?;
+            let send = reply_stream.insert(send);
             let bytes = recv.read_to_end(REQUEST_BYTES_MAX).await.ok()?;
             Some((Request::decode(&bytes)?, send))
         });
@@ -77,7 +81,7 @@ impl Shares {
         (!share.is_expired(clock::now())).then(|| (*id, share.clone()))
     }
 
-    async fn answer(&self, peer: EndpointId, request: Request, send: SendStream) -> Result<(), CloseReason> {
+    async fn answer(&self, peer: EndpointId, request: Request, send: &mut SendStream) -> Result<(), CloseReason> {
         let Some((id, share)) = self.share_of(&request.secret) else {
             self.inner.metrics.shares_refused.inc();
             tracing::info!(peer = %peer.short(), "refused a request for a share: its secret is not valid");
@@ -112,11 +116,11 @@ impl Shares {
         }
     }
 
-    async fn send(&self, part: Part, from_bytes: u64, mut send: SendStream) -> Result<(), CloseReason> {
+    async fn send(&self, part: Part, from_bytes: u64, send: &mut SendStream) -> Result<(), CloseReason> {
         let count = |bytes| {
             self.inner.metrics.shared_bytes.inc_by(bytes);
         };
-        if let Err(error) = self.inner.images.send(part.hash, from_bytes, &mut send, count).await {
+        if let Err(error) = self.inner.images.send(part.hash, from_bytes, send, count).await {
             tracing::warn!(%error, blob = %part.hash.short(), "failed to send a share");
             return Err(CloseReason::Failed);
         }
