@@ -30,7 +30,7 @@ pub fn run() -> Result<()> {
 }
 
 /// Starts nodes 1 and 2. Node 2 has the image `debian`.
-pub(crate) fn start_cluster(binary: &Path, image: &Path, interrupt: &Interrupt) -> Result<Cluster> {
+fn start_cluster(binary: &Path, image: &Path, interrupt: &Interrupt) -> Result<Cluster> {
     let mut cluster = Cluster::new(binary, interrupt)?;
     cluster.set("BLIXARD_CLUSTER_COPIES", "1");
     cluster.start(1, &JoinMode::NewCluster)?;

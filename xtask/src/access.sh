@@ -51,14 +51,23 @@ has_finished() { blixard vm status debian | grep '^cloud-init  *finished, first 
 eventually has_finished
 blixard vm list | grep ' 10.0.2.15 '
 
-step "the disk grows at once, and the memory with a restart"
-blixard vm set debian --disk 3G --memory 768M
+step "processors and memory grow at once"
+memory_kib() { blixard vm exec --timeout 10m "$1" -- awk '/MemTotal/ { print $2 }' /proc/meminfo; }
+before_kib=$(memory_kib debian)
+same "$(blixard vm set debian --vcpus 2 --memory 1280M)" "vm debian: changed now: processors, memory"
+same "$(blixard vm exec debian -- nproc) $(($(memory_kib debian) - before_kib))" "2 262144"
+has_its_size() { ! blixard vm status debian | grep '^until restart'; }
+eventually has_its_size
+
+step "the disk grows at once, and the memory shrinks with a restart"
+blixard vm set debian --disk 3G --memory 768M | grep 'cannot shrink'
+blixard vm status debian | grep '^until restart  *2 vcpus, 1.*G'
 has_grown() { [ "$(blixard vm exec debian -- blockdev --getsize64 /dev/vda)" = 3221225472 ]; }
 eventually has_grown
 blixard vm rename debian shop
 blixard vm restart shop --timeout 2m
-memory_kib=$(blixard vm exec --timeout 10m shop -- awk '/MemTotal/ { print $2 }' /proc/meminfo)
-same "$((memory_kib > 600000 && memory_kib < 786432))" 1
+after_kib=$(memory_kib shop)
+same "$((after_kib > 600000 && after_kib < 786432))" 1
 same "$(blixard vm exec shop -- uname -n)" shop
 same "$(blixard vm exec shop -- grep -c cert-authority /root/.ssh/authorized_keys)" 1
 blixard vm delete shop

@@ -90,11 +90,10 @@ const STAGES: &[&[Step]] = &[
         Step {
             name: "tests",
             run: |depth, times| {
-                times.extend(suite::run(if depth == Depth::Deep {
-                    &[("BLIXARD_E2E_ROUNDS", DEEP_KILLS)]
-                } else {
-                    &[]
-                })?);
+                times.extend(suite::run(
+                    depth == Depth::Deep,
+                    if depth == Depth::Deep { &[("BLIXARD_E2E_ROUNDS", DEEP_KILLS)] } else { &[] },
+                )?);
                 Ok(())
             },
             advice: "run the failed test alone: `cargo test -p <crate> <name> -- --nocapture`",

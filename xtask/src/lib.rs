@@ -17,6 +17,7 @@ pub mod demo;
 pub mod dist;
 pub mod distribution;
 pub mod fuzz;
+pub mod grafana;
 pub mod guest;
 mod interrupt;
 pub mod lint;

@@ -6,7 +6,9 @@
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use xtask::{access, bench, ci, demo, dist, fuzz, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root};
+use xtask::{
+    access, bench, ci, demo, dist, fuzz, grafana, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root,
+};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Development tasks of Blixard.", disable_help_subcommand = true)]
@@ -74,6 +76,8 @@ enum Task {
     Sim(sim::Arguments),
     /// Test the control API against docs/openapi.json, with schemathesis and a cluster of real processes.
     Schema,
+    /// Write docs/grafana-dashboard.json from the list of metrics.
+    Grafana,
     /// Build release 0.1.0 from the git history, and upgrade a cluster of it to this version under load.
     Upgrade,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
@@ -107,6 +111,7 @@ fn main() -> ExitCode {
             fuzz::run(&fuzz::Request { target: target.as_deref(), seconds, input: input.as_deref() })
         }
         Task::Schema => schema::run(),
+        Task::Grafana => grafana::run(),
         Task::Access => access::run(),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),

@@ -73,7 +73,7 @@ pub enum Tool {
 }
 
 /// Tools for the task `guest`.
-pub const GUEST: &[Tool] = &[Tool::QemuImg, Tool::Gzip, Tool::Zstd, Tool::Cpio];
+pub const GUEST: &[Tool] = &[Tool::QemuImg, Tool::Gzip, Tool::Zstd, Tool::Cpio, Tool::Ssh];
 /// Tools for booting a guest.
 pub const BOOT: &[Tool] = &[Tool::Qemu, Tool::QemuImg];
 /// Tools for `cargo xtask ci`.

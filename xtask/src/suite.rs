@@ -22,6 +22,8 @@ const THREADS_PER_PROGRAM: usize = 2;
 const LONGEST: [&str; 4] = ["e2e", "cluster", "contract", "blixard_blobs"];
 /// A program that cargo builds like a test. It takes long, and `xtask sim` runs it with options.
 const SIMULATOR: &str = "blixard-simulator";
+/// A program that only the deep run includes.
+const DEEP: &str = "browser";
 
 /// Duration of a test.
 #[derive(Debug, PartialEq)]
@@ -40,9 +42,10 @@ pub(crate) struct Program {
     folder: PathBuf,
 }
 
-/// Runs all tests with the given environment variables, and returns the duration of each.
-pub(crate) fn run(variables: &[(&str, &str)]) -> Result<Vec<Timed>> {
-    let programs = build()?;
+/// Runs the tests with the given environment variables, and returns the duration of each.
+pub(crate) fn run(is_deep: bool, variables: &[(&str, &str)]) -> Result<Vec<Timed>> {
+    let mut programs = build()?;
+    programs.retain(|program| is_deep || program.name != DEEP);
     ensure!(!programs.is_empty(), "cargo built no tests");
     let queue = Mutex::new(VecDeque::from(programs));
     let results = thread::scope(|scope| {

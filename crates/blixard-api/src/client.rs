@@ -8,6 +8,7 @@ mod connect;
 mod console;
 mod documents;
 mod guests;
+mod local;
 mod monitoring;
 mod notifications;
 mod reach;
@@ -36,6 +37,7 @@ use tokio_util::task::AbortOnDropHandle;
 use connect::Busy;
 pub use console::Console;
 pub use guests::{LogStart, Tunnel, VmLog};
+pub use local::LocalApi;
 
 use super::fault::{Fault, FaultKind};
 use super::views::{
@@ -102,6 +104,12 @@ fn filter_query(filter: &EventFilter) -> String {
 
 fn unreachable(error: impl Into<anyhow::Error>) -> ClientError {
     ClientError::Unreachable(error.into())
+}
+
+/// Returns a request that turns its stream into one of this protocol.
+fn upgrade_request(path: &str, protocol: &str) -> Result<Request<Body>, ClientError> {
+    let request = Request::get(path).header(http::header::HOST, "blixard").header(http::header::CONNECTION, "upgrade");
+    request.header(http::header::UPGRADE, protocol).body(Body::empty()).map_err(unreachable)
 }
 
 /// Turns a response that is a fault into an error.

@@ -28,7 +28,7 @@ mod views;
 
 pub use blixard_core::Role;
 pub use blixard_transport::PathKind;
-pub use client::{Client, ClientError, Console, LogStart, Tunnel, VmLog};
+pub use client::{Client, ClientError, Console, LocalApi, LogStart, Tunnel, VmLog};
 pub use fault::{Fault, FaultKind};
 pub use proxy::Proxy;
 pub use target::Target;

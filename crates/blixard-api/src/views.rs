@@ -6,15 +6,17 @@ use std::net::SocketAddr;
 use blixard_core::{
     AuditOperation, BlobHash, BootMode, ClientRole, ClusterId, ConfigSource, Desired, EndpointId, GuestReport, ImageId,
     ImageKind, ImageName, Manifest, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed, Settings,
-    Strategy, TokenId, UnixMs, VmId, VmName, VmPhase, limits,
+    Strategy, UnixMs, VmId, VmName, VmPhase, limits,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 mod cache;
 mod catalogs;
+mod changes;
 mod compare;
 mod confinement;
+mod dashboard;
 mod doctor;
 mod documents;
 mod events;
@@ -29,11 +31,14 @@ mod reach;
 mod recovery;
 mod relays;
 mod shares;
+mod tokens;
 mod transfers;
 pub use cache::*;
 pub use catalogs::*;
+pub use changes::*;
 pub use compare::*;
 pub use confinement::*;
+pub use dashboard::*;
 pub use doctor::*;
 pub use documents::*;
 pub use events::*;
@@ -48,6 +53,7 @@ pub use reach::*;
 pub use recovery::*;
 pub use relays::*;
 pub use shares::*;
+pub use tokens::*;
 pub use transfers::*;
 
 /// The cluster as one node sees it.
@@ -127,42 +133,6 @@ pub struct NodeView {
     pub labels: BTreeMap<String, String>,
     /// Version of Blixard on the node.
     pub version: String,
-}
-
-/// Request to create a join token.
-#[derive(Debug, Clone, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CreateToken {
-    /// Lifetime in milliseconds. Without a value, the token is valid until it is revoked.
-    #[schemars(range(min = 1))]
-    pub ttl_ms: Option<u64>,
-    /// Number of nodes that may join with the token. Without a value, there is no limit.
-    #[schemars(range(min = 1))]
-    pub uses: Option<u32>,
-}
-
-/// A join token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-pub struct TokenView {
-    /// Id of the token.
-    pub id: TokenId,
-    /// State of the token: `valid`, `expired`, `used up` or `revoked`.
-    pub state: String,
-    /// Number of nodes that may still join with the token; `null` without a limit.
-    pub uses_left: Option<u32>,
-    /// Time at which the token expires; `null` if it does not expire.
-    pub expires_at: Option<UnixMs>,
-    /// Time of creation.
-    pub created_at: UnixMs,
-}
-
-/// A new join token. Only this response contains the ticket, because the cluster keeps only its hash.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-pub struct CreatedToken {
-    /// Ticket for `blixard node --join`.
-    pub ticket: String,
-    /// Token of the ticket.
-    pub token: TokenView,
 }
 
 /// Request to give a client a role. The client may be new, or have another role.

@@ -113,7 +113,7 @@ impl State {
         }
     }
 
-    /// Returns the size that a vm's guest has in a run.
+    /// Returns the size with which a vm's guest starts in a run.
     pub fn size_in_run(&self, vm: &Vm, run: u64) -> GuestSize {
         match self.vm_options.get(&vm.id).and_then(|options| options.resize) {
             Some(resize) if run <= resize.last_run => resize.from,

@@ -47,7 +47,8 @@ pub struct GuestSize {
     pub memory_mib: u64,
 }
 
-/// Change of size that waits for the next run. Until then the vm's spec reserves the larger of both sizes.
+/// Change of size that the next run starts with. Until then the vm's spec reserves the largest size that was asked for,
+/// because the running guest may have grown to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {
     /// Last run that has the old size.
@@ -86,11 +87,11 @@ pub struct VmChange {
     /// New name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<VmName>,
-    /// Number of virtual processors, from the next start on.
+    /// Number of virtual processors. A running guest gets more at once if it can, and otherwise at its next start.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = limits::NEW_VCPUS_MAX))]
     pub vcpus: Option<u32>,
-    /// Memory in MiB, from the next start on.
+    /// Memory in MiB. It changes at the same time as the processors.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = limits::MEMORY_MIB_MIN, max = limits::MEMORY_MIB_MAX))]
     pub memory_mib: Option<u64>,
@@ -157,4 +158,7 @@ pub struct GuestReport {
     pub addresses: Vec<IpAddr>,
     /// Progress of cloud-init; `null` if the agent cannot read it.
     pub cloud_init: Option<CloudInitReport>,
+    /// Size of the guest, with the processors and memory that it has taken since its start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<GuestSize>,
 }

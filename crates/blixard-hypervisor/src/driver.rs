@@ -28,6 +28,12 @@ pub trait Driver: Send + Sync {
         Err(GuestError::Unsupported)
     }
 
+    /// Adds processors and memory to a running guest, and returns when the guest uses them. Does nothing for a guest of
+    /// this size, so the call can be repeated after a failure.
+    fn grow(&self, _vm: &str, _vcpus: u32, _memory_mib: u64) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
     /// Returns a connected stream socket into a running vm. A port on which the guest does not listen closes it.
     fn tunnel(&self, _vm: &str, _end: TunnelEnd) -> Result<OwnedFd, GuestError> {
         Err(GuestError::Unsupported)

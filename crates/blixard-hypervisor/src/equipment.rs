@@ -36,4 +36,8 @@ pub struct GuestFacts {
     pub is_configured: Option<bool>,
     /// First error of cloud-init.
     pub configuration_error: Option<String>,
+    /// Processors that the guest was started with or has taken since.
+    pub vcpus: u32,
+    /// Memory in MiB that the guest was started with or has taken since.
+    pub memory_mib: u64,
 }

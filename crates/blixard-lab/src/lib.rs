@@ -23,7 +23,10 @@
 //!
 //! A lab removes itself when it is dropped, even during a panic. After a process was killed, the next lab of any
 //! process removes the namespaces that it left, with the processes in them.
+//!
+//! [`browser`] has the other equipment that tests and benchmarks share.
 
+pub mod browser;
 mod firewall;
 mod host;
 mod link;

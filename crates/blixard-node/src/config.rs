@@ -6,6 +6,7 @@ mod logs;
 mod relay;
 mod shown;
 mod text;
+mod ui;
 mod witness;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ pub(crate) use logs::Collector;
 pub use logs::LogsConfig;
 pub use relay::{RelayConfig, RelayMode};
 use text::{Kind, expand_home, parse};
+pub use ui::UiConfig;
 
 pub use blixard_api::bootstrap::HTTP_PORT_OFFSET;
 
@@ -157,6 +159,9 @@ pub struct NodeConfig {
     /// Stored log of the node.
     #[serde(default)]
     pub logs: LogsConfig,
+    /// Dashboard that the node serves.
+    #[serde(default)]
+    pub ui: UiConfig,
     /// Export of traces.
     #[serde(default)]
     pub tracing: TracingConfig,
@@ -231,6 +236,11 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("logs.max_mib", Kind::Number, "128"),
     ("logs.forward", Kind::Text, ""),
     ("logs.authorization_file", Kind::Text, ""),
+    ("logs.unit", Kind::Text, ""),
+    ("ui.listen", Kind::Text, ""),
+    ("ui.url", Kind::Text, ""),
+    ("ui.certificate", Kind::Text, ""),
+    ("ui.key", Kind::Text, ""),
     ("tracing.otlp_endpoint", Kind::Text, ""),
 ];
 
@@ -378,6 +388,7 @@ impl NodeConfig {
         }
         self.relay.check()?;
         self.logs.check()?;
+        self.ui.check()?;
         if raft.heartbeat_ms == 0
             || raft.election_min_ms < 2 * raft.heartbeat_ms
             || raft.election_max_ms <= raft.election_min_ms
@@ -472,6 +483,9 @@ mod tests {
         assert!(error("relay.mode", "on").contains("custom"));
         assert!(error("relay.urls", "relay.example").contains("https://"));
         assert!(error("relay.serve", "https://relay.example").contains("certificate"));
+        assert!(error("ui.listen", "8443").contains("0.0.0.0:8443"));
+        assert!(error("ui.url", "http://cluster.example").contains("https://"));
+        assert!(error("ui.key", "key.pem").contains("ui.certificate"));
         assert_eq!("2GiB".parse(), Ok(CacheMax::Bytes(2 << 30)));
         assert!(error("id", "0").contains("at least 1"));
     }

@@ -8,6 +8,7 @@ mod agent;
 pub mod api;
 mod catalogs;
 pub mod config;
+mod dashboard;
 #[doc(hidden)]
 pub mod decoders;
 pub mod doctor;
@@ -15,6 +16,7 @@ mod documents;
 mod history;
 mod http;
 mod lazy;
+mod listener;
 mod logs;
 mod node;
 mod notify;
@@ -24,6 +26,7 @@ mod transfers;
 
 pub use api::join::JoinRefusal;
 pub use blixard_api::{Role, user};
+pub use blixard_runtime::clock::system_time;
 pub use blixard_runtime::damage::Damage;
 pub use blixard_runtime::secret::without_tickets;
 pub use blixard_runtime::text::decode_text;

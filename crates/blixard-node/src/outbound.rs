@@ -42,8 +42,7 @@ pub(crate) async fn send(request: RequestBuilder) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Formats a time as RFC 3339, in UTC. The format ends with the year 9999.
+/// Formats a time as RFC 3339, in UTC.
 pub(crate) fn rfc3339(at: blixard_core::UnixMs) -> String {
-    let at = std::time::UNIX_EPOCH + Duration::from_millis(at.0.min(253_402_300_799_000));
-    humantime::format_rfc3339_millis(at).to_string()
+    humantime::format_rfc3339_millis(blixard_runtime::clock::system_time(at)).to_string()
 }

@@ -128,6 +128,11 @@ impl AccessList {
         }
     }
 
+    /// Waits until a client is revoked or gets a lower role, and returns the reason.
+    pub async fn client_revoked(&self, key: &EndpointId) -> &'static str {
+        self.revoked(key, Protocol::Api.alpn()).await
+    }
+
     /// Waits until an open connection is no longer allowed, and returns the reason. A client whose role was lowered
     /// has to connect again: its open streams, such as a console, may need the higher role.
     pub(super) async fn revoked(&self, key: &EndpointId, alpn: &[u8]) -> &'static str {

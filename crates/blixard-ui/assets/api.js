@@ -4,6 +4,7 @@
 const RECONNECT_MS = 2000;
 /** Most tries of a request whose connection is lost. */
 const TRIES_MAX = 3;
+const SERVER = location.protocol === "https:" ? "its node" : "`blixard ui`";
 
 /** Error with the kind and message of a fault of the API. */
 class Fault extends Error {
@@ -14,7 +15,7 @@ class Fault extends Error {
 }
 
 const unreachable = () =>
-  new Fault({ kind: "unavailable", message: "the dashboard's server does not answer: check that `blixard ui` runs" });
+  new Fault({ kind: "unavailable", message: `the dashboard's server does not answer: check that ${SERVER} runs` });
 const csrf = () => localStorage.getItem("csrf") ?? "none";
 
 /** Builds a path, and escapes each value in it: path`/v1/vms/${name}`. */
@@ -70,12 +71,19 @@ export async function logIn() {
   return get("/session");
 }
 
+/** Ends the session of this browser. */
+export async function logOut() {
+  await send("DELETE", "/session");
+  localStorage.removeItem("csrf");
+  location.reload();
+}
+
 /**
  * Opens a stream until `signal` aborts, and returns a function that sends bytes. `onEnd` gets an error unless the
  * stream was open.
  */
 export function connect(url, signal, { onOpen, onBytes, onEnd }) {
-  const socket = new WebSocket(`ws://${location.host}/socket${url}`, csrf());
+  const socket = new WebSocket(`${location.origin.replace("http", "ws")}/socket${url}`, csrf());
   const close = () => socket.close();
   let error = unreachable();
   socket.binaryType = "arraybuffer";

@@ -4,7 +4,7 @@
 // and returns a function that describes its content.
 
 import { setClusterFlags } from "./actions.js";
-import { logIn } from "./api.js";
+import { logIn, logOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { clusterPage, nodePage, quorum } from "./pages/cluster.js";
 import { documentPage, documentsPage } from "./pages/documents.js";
@@ -64,6 +64,7 @@ function draw() {
       h("div.brand", h("img", { src: "icon.svg", alt: "" }), "Blixard"),
       h("nav", { "aria-label": "Sections" }, [...SECTIONS].map(link)),
       h("div.connection", { role: "status" }, badge(state.isLive ? "live" : state.error ? "offline" : "connecting")),
+      h("button.leave", { onclick: () => logOut().catch(() => location.reload()) }, "Log out"),
     ),
     h(
       "main",

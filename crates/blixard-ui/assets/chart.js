@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { bytes, rate, time } from "./format.js";
-import { redraw, resource } from "./state.js";
+import { changesOf, redraw, resource } from "./state.js";
 import { card, loaded } from "./widgets.js";
 
 /** Spans to choose from, in seconds. */
@@ -73,15 +73,14 @@ function graph({ title, format, top: leastTop, lines }, history, spanS, pointed,
   );
 }
 
-/** Follows the history at `urlOf(spanS)`, and returns a function that describes its graphs. */
+/** Follows the history at `urlOf(spanS)`. Returns a function that describes its graphs, given the node that has it. */
 export function historyCard(urlOf, signal) {
-  let [spanS, history, controller, pointed] = [0, null, null, null];
+  let [spanS, node, history, controller, pointed] = [Object.values(SPANS_S)[0], null, null, null, null];
   function select(seconds) {
     controller?.abort();
     [spanS, controller] = [seconds, new AbortController()];
-    // Figures have no stream. A new sample is due after each step.
-    const rules = { on: /^(vm placed|node back)/, everyMs: (value) => value && value.step_s * 1000 };
-    history = resource(urlOf(spanS), AbortSignal.any([signal, controller.signal]), rules);
+    const follows = changesOf("figures", node);
+    history = resource(urlOf(spanS), AbortSignal.any([signal, controller.signal]), { follows });
     redraw();
   }
   function point(fraction) {
@@ -97,11 +96,15 @@ export function historyCard(urlOf, signal) {
           "div.graphs",
           GRAPHS.map((kind) => graph(kind, value, spanS, pointed, point)),
         );
-  select(Object.values(SPANS_S)[0]);
-  return () =>
-    card(
+  return (owner) => {
+    if (owner !== node) {
+      node = owner;
+      select(spanS);
+    }
+    return card(
       null,
       h("div.toolbar", h("h2", "Usage"), h("div.buttons", Object.entries(SPANS_S).map(button))),
       loaded(history, graphs),
     );
+  };
 }

@@ -1,6 +1,6 @@
 // Data of the cluster that pages share, and the rules for loading it again.
 //
-// One stream of events drives all loads. Only figures without events are loaded on a timer. A hidden tab loads nothing.
+// Events and notices of changes drive all loads. Only a failed load is repeated on a timer. A hidden tab loads nothing.
 
 import { followLines, get } from "./api.js";
 
@@ -10,8 +10,6 @@ export const ENTRIES_MAX = 1000;
 const LOAD_GAP_MS = 400;
 /** Wait before a failed load is repeated. */
 const RETRY_MS = 3000;
-/** A cluster without a quorum cannot record events, so its state is also loaded at this interval. */
-const CLUSTER_EVERY_MS = 10_000;
 
 const changes = new EventTarget();
 const announce = (kind) => changes.dispatchEvent(new CustomEvent("change", { detail: kind }));
@@ -36,9 +34,10 @@ export const reloadAll = () => announce(null);
 
 /**
  * Returns `{ value, error }`, and keeps it current until `signal` aborts. `source` is a path or a function that loads
- * the value. It is loaded again after each event whose kind matches `on`, and `everyMs(value)` after the last load.
+ * the value. It is loaded again after each event whose kind matches `on`, and after each notice of the stream at
+ * `follows`.
  */
-export function resource(source, signal, { on, everyMs } = {}) {
+export function resource(source, signal, { on, follows } = {}) {
   const self = { value: undefined, error: null };
   let [isWanted, isLoading, timer] = [false, false, 0];
   async function load() {
@@ -52,9 +51,7 @@ export function resource(source, signal, { on, everyMs } = {}) {
       self.error = error;
     }
     redraw();
-    const mayPass = self.error && !["forbidden", "not_found"].includes(self.error.kind);
-    const waitMs = mayPass ? RETRY_MS : everyMs?.(self.value);
-    if (waitMs) timer = setTimeout(want, waitMs);
+    if (self.error && !["forbidden", "not_found"].includes(self.error.kind)) timer = setTimeout(want, RETRY_MS);
     await new Promise((resume) => setTimeout(resume, LOAD_GAP_MS));
     isLoading = false;
     load();
@@ -65,9 +62,14 @@ export function resource(source, signal, { on, everyMs } = {}) {
   }
   changes.addEventListener("change", ({ detail }) => (detail === null || on?.test(detail)) && want(), { signal });
   document.addEventListener("visibilitychange", load, { signal });
+  // While the stream is closed, changes may go unnoticed.
+  if (follows) followLines(follows, signal, { onOpen() {}, onItem: want, onEnd: want });
   want();
   return self;
 }
+
+/** Returns the path of the notices that data has changed on a node, or without one on any. */
+export const changesOf = (data, node) => `/v1/changes?of=${data}${node == null ? "" : `&node=${node}`}`;
 
 /** Returns `{ value, error }` for a stream of JSON lines. `add(value, item)` returns the value after each line. */
 export function stream(url, signal, initial, add) {
@@ -94,11 +96,17 @@ export function prepend(entries, entry) {
 export function start(onChange) {
   const { signal } = new AbortController();
   draw = onChange;
-  state.cluster = resource("/v1/cluster?stale=true", signal, { on: /./, everyMs: () => CLUSTER_EVERY_MS });
-  // Short phases, such as `preparing`, may end without an event.
-  const isChanging = (vm) => vm.desired.deleting || ["preparing", "stopping"].includes(vm.phase);
-  const everyMs = (vms) => vms?.some(isChanging) && RETRY_MS;
-  state.vms = resource("/v1/vms?stale=true", signal, { on: /^(vm|node|settings|events) /, everyMs });
+  let version;
+  async function loadCluster() {
+    const cluster = await get("/v1/cluster?stale=true");
+    // The list of VMs depends on the log, and on the nodes that answer.
+    const before = version;
+    version = JSON.stringify([cluster.applied, cluster.leader, cluster.nodes.map((node) => node.state)]);
+    if (version !== before) announce("state");
+    return cluster;
+  }
+  state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster") });
+  state.vms = resource("/v1/vms?stale=true", signal, { on: /^state$/ });
   followLines(`/v1/events/watch?stale=true&last=${ENTRIES_MAX}`, signal, {
     onOpen() {
       Object.assign(state, { events: [], isLive: true, error: null });

@@ -1,142 +1,101 @@
-//! Decides which requests come from the user's own dashboard.
+//! Decides which requests come from a page of the dashboard that has logged in.
 //!
-//! Other users of the host and every web page in the user's browser can reach a loopback port. Four checks stop them:
+//! Other users and every web page in the user's browser can reach the port. Four checks stop them:
 //!
-//! - `Host` must name loopback. This stops a page whose own DNS name is changed to point here.
+//! - Without TLS, `Host` must name loopback. This stops a page whose own DNS name is changed to point here.
 //! - `Origin` must be this server. Browsers send it with each write and each WebSocket.
 //! - The session cookie must match. Scripts cannot read it.
-//! - The CSRF token must match, for reads too. Browsers send a cookie to all ports of a host, so another local server
+//! - The CSRF token must match, for reads too. Browsers send a cookie to all ports of a host, so another server there
 //!   may learn it. The token is in the browser's storage for this port, and only a login returns it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
 
-use anyhow::Context;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use blixard_api::{Fault, FaultKind};
-use data_encoding::HEXLOWER;
 use http::uri::Authority;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use serde_json::json;
-use tokio::sync::watch;
+
+use crate::logins::{FAILURES_COUNT_FOR, Logins, Refusal, Session};
 
 /// Header with the CSRF token. Scripts cannot set headers of a WebSocket, and name the token as its protocol instead.
 const CSRF_HEADER: &str = "x-blixard-csrf";
 /// Header with the one-time token of a login.
 const TOKEN_HEADER: &str = "x-blixard-token";
-/// Length of each secret: too long to guess, and short enough for a link on one line.
-const SECRET_BYTES: usize = 20;
 
-/// Reason why a request is not served.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    Host,
-    Origin,
-    Token,
-    Session,
-}
-
-impl IntoResponse for Refusal {
-    fn into_response(self) -> Response {
-        let (status, message) = match self {
-            Self::Host => (StatusCode::FORBIDDEN, "the dashboard answers only at localhost or a loopback address"),
-            Self::Origin => (StatusCode::FORBIDDEN, "the request does not come from a page of the dashboard"),
-            Self::Token => {
-                (StatusCode::UNAUTHORIZED, "this link is used up or wrong: open the last one that `blixard ui` printed")
-            }
-            Self::Session => {
-                (StatusCode::UNAUTHORIZED, "this browser has no session: open the last link that `blixard ui` printed")
-            }
-        };
-        (status, Json(Fault::new(FaultKind::Forbidden, message))).into_response()
-    }
-}
-
-/// Secrets of one run of the server.
+/// Checks of one server.
 pub(crate) struct Guard {
-    /// The link without its token.
-    link_start: String,
-    link: watch::Sender<String>,
-    /// Key from which each token derives the next.
-    token_key: [u8; blake3::KEY_LEN],
-    /// The cookie as `name=value`. The name contains the port, so that dashboards of several clusters can be open.
-    cookie: String,
-    csrf: String,
-}
-
-fn random<const BYTES: usize>() -> anyhow::Result<[u8; BYTES]> {
-    let mut bytes = [0; BYTES];
-    getrandom::fill(&mut bytes).context("generate a secret")?;
-    Ok(bytes)
-}
-
-/// Compares hashes, so that the duration does not reveal how much of the secret was right.
-fn is_same(given: &str, secret: &str) -> bool {
-    blake3::hash(given.as_bytes()) == blake3::hash(secret.as_bytes())
+    pub(crate) logins: Logins,
+    pub(crate) has_tls: bool,
+    /// Port of the server. It is part of the cookie's name, so that dashboards of several clusters can be open.
+    pub(crate) port: u16,
+    /// Command that prints a link.
+    pub(crate) command: String,
 }
 
 fn text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
-/// Checks `Host` and `Origin`. Any port is accepted, because `ssh -L` may change it.
-pub(crate) fn check_source<B>(request: &Request<B>) -> Result<(), Refusal> {
-    let headers = request.headers();
-    let host = text(headers, header::HOST).unwrap_or_default();
-    let authority: Authority = host.parse().map_err(|_| Refusal::Host)?;
-    let name = authority.host().trim_matches(['[', ']']);
-    if name != "localhost" && !name.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
-        return Err(Refusal::Host);
-    }
-    match text(headers, header::ORIGIN) {
-        Some(origin) if origin.strip_prefix("http://") == Some(host) => Ok(()),
-        None if request.method() == Method::GET && !headers.contains_key(header::UPGRADE) => Ok(()),
-        _ => Err(Refusal::Origin),
-    }
-}
-
 impl Guard {
-    pub(crate) fn new(address: SocketAddr) -> anyhow::Result<Self> {
-        let secret = || random::<SECRET_BYTES>().map(|bytes| HEXLOWER.encode(&bytes));
-        // Browsers send the fragment of a link to no server, and put it into no `Referer`.
-        let link_start = format!("http://{address}/#token=");
-        Ok(Self {
-            link: watch::Sender::new(format!("{link_start}{}", secret()?)),
-            link_start,
-            token_key: random()?,
-            cookie: format!("blixard-{}={}", address.port(), secret()?),
-            csrf: secret()?,
-        })
-    }
-
-    pub(crate) fn link(&self) -> watch::Receiver<String> {
-        self.link.subscribe()
-    }
-
-    /// Exchanges the one-time token for the cookie and the CSRF token.
-    pub(crate) fn log_in(&self, headers: &HeaderMap) -> Result<Response, Refusal> {
-        let given = format!("{}{}", self.link_start, text(headers, TOKEN_HEADER).unwrap_or_default());
-        let is_valid = self.link.send_if_modified(|link| {
-            let is_valid = is_same(&given, link);
-            if is_valid {
-                let next = blake3::keyed_hash(&self.token_key, link.as_bytes());
-                *link = format!("{}{}", self.link_start, HEXLOWER.encode(&next.as_bytes()[..SECRET_BYTES]));
-            }
-            is_valid
-        });
-        if !is_valid {
-            return Err(Refusal::Token);
+    /// Checks `Host` and `Origin`. Any port is accepted, because `ssh -L` may change it.
+    pub(crate) fn check_source<B>(&self, request: &Request<B>) -> Result<(), Refusal> {
+        let headers = request.headers();
+        let host = text(headers, header::HOST).unwrap_or_default();
+        let authority: Authority = host.parse().map_err(|_| Refusal::Host)?;
+        let name = authority.host().trim_matches(['[', ']']);
+        if !self.has_tls && name != "localhost" && !name.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
+            return Err(Refusal::Host);
         }
-        let cookie = [(header::SET_COOKIE, format!("{}; Path=/; HttpOnly; SameSite=Strict", self.cookie))];
-        Ok((cookie, Json(json!({ "csrf": self.csrf }))).into_response())
+        let scheme = if self.has_tls { "https://" } else { "http://" };
+        match text(headers, header::ORIGIN) {
+            Some(origin) if origin.strip_prefix(scheme) == Some(host) => Ok(()),
+            None if request.method() == Method::GET && !headers.contains_key(header::UPGRADE) => Ok(()),
+            _ => Err(Refusal::Origin),
+        }
     }
 
-    /// Checks the cookie and the CSRF token.
-    pub(crate) fn check_session(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+    /// Returns the cookie up to its value. With the prefix, no other host of the domain can set it.
+    fn cookie_start(&self) -> String {
+        format!("{}blixard-{}=", if self.has_tls { "__Host-" } else { "" }, self.port)
+    }
+
+    /// Exchanges the one-time token for a session, and returns it with the response that has its secrets.
+    pub(crate) fn log_in(&self, headers: &HeaderMap, from: IpAddr) -> Result<(Arc<Session>, Response), Refusal> {
+        let token = text(headers, TOKEN_HEADER).unwrap_or_default();
+        let (session, secrets) = self.logins.log_in(token, from, Instant::now())?;
+        let secure = if self.has_tls { "; Secure" } else { "" };
+        let cookie = format!("{}{}; Path=/; HttpOnly; SameSite=Strict{secure}", self.cookie_start(), secrets.cookie);
+        Ok((session, ([(header::SET_COOKIE, cookie)], Json(json!({ "csrf": secrets.csrf }))).into_response()))
+    }
+
+    /// Returns the session whose cookie and CSRF token a request has.
+    pub(crate) fn session(&self, headers: &HeaderMap) -> Result<Arc<Session>, Refusal> {
         // Cookies of other programs on this host may contain any bytes.
         let cookies = headers.get(header::COOKIE).map(|value| String::from_utf8_lossy(value.as_bytes()));
-        let has_cookie = cookies.unwrap_or_default().split(';').any(|cookie| is_same(cookie.trim(), &self.cookie));
+        let (cookies, start) = (cookies.unwrap_or_default(), self.cookie_start());
         let csrf = text(headers, CSRF_HEADER).or_else(|| text(headers, header::SEC_WEBSOCKET_PROTOCOL));
-        if has_cookie && is_same(csrf.unwrap_or_default(), &self.csrf) { Ok(()) } else { Err(Refusal::Session) }
+        let mut own = cookies.split(';').filter_map(|cookie| cookie.trim().strip_prefix(&start));
+        own.find_map(|cookie| self.logins.session(cookie, csrf.unwrap_or_default())).ok_or(Refusal::Session)
+    }
+
+    /// Returns the response for a refusal.
+    pub(crate) fn refuse(&self, refusal: Refusal) -> Response {
+        let (new_link, wait_s) = (format!("open a new link from `{}`", self.command), FAILURES_COUNT_FOR.as_secs());
+        let (status, message) = match refusal {
+            Refusal::Host => (StatusCode::FORBIDDEN, "the dashboard does not answer at this host name".to_owned()),
+            Refusal::Origin => (StatusCode::FORBIDDEN, "the request does not come from a page of the dashboard".into()),
+            Refusal::Token => (StatusCode::UNAUTHORIZED, format!("this link is used up, too old or wrong: {new_link}")),
+            Refusal::Session => (StatusCode::UNAUTHORIZED, format!("this browser has no session: {new_link}")),
+            Refusal::TooManyFailures => (
+                StatusCode::TOO_MANY_REQUESTS,
+                format!("too many logins from your address have failed: wait {wait_s} s"),
+            ),
+            Refusal::NoRandomness => (StatusCode::INTERNAL_SERVER_ERROR, "the server has no random numbers".into()),
+        };
+        (status, Json(Fault::new(FaultKind::Forbidden, message))).into_response()
     }
 }

@@ -1,4 +1,4 @@
-//! The web dashboard: static pages, and a server that forwards their requests to the control API with a user's key.
+//! The web dashboard: static pages, and a server that forwards their requests to the control API for a user.
 //!
 //! The pages are plain ES modules in `assets/`. They contain no data, and get all of it from these routes:
 //!
@@ -6,17 +6,20 @@
 //! |---|---|
 //! | `POST /session` | exchanges a one-time token for a session |
 //! | `GET /session` | checks the session, and returns the flags for equivalent commands |
+//! | `DELETE /session` | ends the session |
 //! | `/v1/...` | the control API |
 //! | `/socket/v1/...` | a stream, console or screen of the control API, as a WebSocket |
 //!
 //! The server takes no decision about the cluster, and checks no roles: nodes do both.
 
 mod assets;
+mod cluster;
 mod guard;
+mod logins;
 mod socket;
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,17 +27,25 @@ use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use blixard_api::headers::REQUEST_HEADER;
-use blixard_api::{Client, Fault, FaultKind, Proxy};
-use http::{HeaderName, HeaderValue, Method, Request, header};
+use blixard_api::{Client, Fault, FaultKind, LocalApi, Proxy};
+use blixard_core::NodeId;
+use futures::StreamExt;
+use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
 
-use guard::{Guard, Refusal};
+use cluster::Cluster;
+use guard::Guard;
+pub use logins::Logins;
+use logins::{Refusal, Session};
 
 /// Longest time for a browser to send the head of a request. It also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Largest head of a request. Cookies of other programs on the host may take some KiB.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Time after which a session with a node ends.
+const NODE_SESSION_MAX: Duration = Duration::from_secs(12 * 3600);
 /// Headers of every response. The policy allows only this server's own files, and no conversion of text to markup.
 const HEADERS: &[(&str, &str)] = &[
     (
@@ -52,34 +63,34 @@ const HEADERS: &[(&str, &str)] = &[
 /// Server of the dashboard. Cheap to clone.
 #[derive(Clone)]
 pub struct Dashboard {
-    client: Client,
-    proxy: Proxy,
+    cluster: Arc<Cluster>,
     guard: Arc<Guard>,
     flags: Arc<[String]>,
+    session_max: Duration,
 }
 
 impl Dashboard {
-    /// Creates a server for browsers that connect to the loopback address `address`. The pages append `flags` to each
-    /// command that they show, so that it reaches the same cluster.
-    ///
-    /// # Errors
-    /// Fails when the system has no random numbers.
-    pub fn new(client: Client, address: SocketAddr, flags: Vec<String>) -> anyhow::Result<Self> {
-        let proxy = Proxy::new(client.clone(), None);
-        Ok(Self { client, proxy, guard: Arc::new(Guard::new(address)?), flags: flags.into() })
+    /// Creates a server for browsers that connect to a loopback port without TLS. It acts with the client's key. The
+    /// pages append `flags` to each command that they show, so that it reaches the same cluster.
+    pub fn of_client(client: Client, logins: Logins, port: u16, flags: Vec<String>) -> Self {
+        let cluster = Arc::new(Cluster::Remote(client.clone(), Proxy::new(client, None)));
+        let guard = Arc::new(Guard { logins, has_tls: false, port, command: "blixard ui".to_owned() });
+        Self { cluster, guard, flags: flags.into(), session_max: Duration::MAX }
     }
 
-    /// Returns the link that logs in one browser. Each login replaces it.
-    pub fn link(&self) -> watch::Receiver<String> {
-        self.guard.link()
+    /// Creates a server for browsers that connect to a node with TLS. It acts for the user of each session.
+    pub fn of_node(api: LocalApi, logins: Logins, port: u16, node: NodeId) -> Self {
+        let guard = Arc::new(Guard { logins, has_tls: true, port, command: format!("blixard ui --node {node}") });
+        Self { cluster: Arc::new(Cluster::Local(api)), guard, flags: [].into(), session_max: NODE_SESSION_MAX }
     }
 
-    /// Serves one connection until it ends.
-    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+    /// Serves one connection until it ends. Failed logins count against the address `from`.
+    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, from: IpAddr) {
         let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
             let dashboard = self.clone();
             async move {
-                let mut answer = dashboard.answer(request.map(Body::new)).await.into_response();
+                let answer = dashboard.answer(request.map(Body::new), from).await;
+                let mut answer = answer.unwrap_or_else(|refusal| dashboard.guard.refuse(refusal));
                 for (name, value) in HEADERS {
                     answer.headers_mut().insert(*name, HeaderValue::from_static(value));
                 }
@@ -89,6 +100,7 @@ impl Dashboard {
         let served = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
+            .max_buf_size(HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades()
             .await;
@@ -97,29 +109,45 @@ impl Dashboard {
         }
     }
 
-    async fn answer(&self, mut request: Request<Body>) -> Result<Response, Refusal> {
-        guard::check_source(&request)?;
+    async fn answer(&self, mut request: Request<Body>, from: IpAddr) -> Result<Response, Refusal> {
+        self.guard.check_source(&request)?;
         let path = request.uri().path();
         if let Some(asset) = assets::find(path).filter(|_| request.method() == Method::GET) {
             return Ok(asset);
         }
         if path == "/session" && request.method() == Method::POST {
-            return self.guard.log_in(request.headers());
+            let (session, answer) = self.guard.log_in(request.headers(), from)?;
+            tracing::info!(client = %session.user.short(), %from, "a browser logged in to the dashboard");
+            tokio::spawn(self.clone().limit(session));
+            return Ok(answer);
         }
-        self.guard.check_session(request.headers())?;
-        Ok(if path == "/session" {
+        let session = self.guard.session(request.headers())?;
+        Ok(if path == "/session" && request.method() == Method::DELETE {
+            session.ended.cancel();
+            StatusCode::NO_CONTENT.into_response()
+        } else if path == "/session" {
             Json(json!({ "flags": *self.flags })).into_response()
         } else if path.starts_with("/socket/v1/") {
-            socket::accept(self.client.clone(), self.proxy.clone(), request).into_response()
+            socket::accept(self.cluster.clone(), session, request).into_response()
         } else if path.starts_with("/v1/") {
             // Nodes must not learn the secrets of the session, or cookies of other programs on this host.
             let headers = std::mem::take(request.headers_mut());
             for name in [header::CONTENT_TYPE, HeaderName::from_static(REQUEST_HEADER)] {
                 request.headers_mut().extend(headers.get(&name).cloned().map(|value| (name, value)));
             }
-            self.proxy.forward(request).await
+            let answer = self.cluster.forward(session.user, request).await;
+            // A response may be a stream without an end.
+            let ended = session.ended.clone().cancelled_owned();
+            answer.map(|body| Body::from_stream(body.into_data_stream().take_until(ended)))
         } else {
             Fault::new(FaultKind::NotFound, format!("the dashboard has no page {path}")).into_response()
         })
+    }
+
+    /// Ends a session when its time is over, or its user loses rights.
+    async fn limit(self, session: Arc<Session>) {
+        let revoked = tokio::time::timeout(self.session_max, self.cluster.revoked(session.user));
+        session.ended.run_until_cancelled(revoked).await;
+        session.ended.cancel();
     }
 }

@@ -5,10 +5,12 @@
 //! or a [`Fault`] as JSON when it cannot be opened.
 
 use std::io;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use blixard_api::{Client, ClientError, Fault, FaultKind, Proxy};
+use blixard_api::{ClientError, Fault, FaultKind};
+use blixard_core::EndpointId;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use futures::stream::BoxStream;
@@ -16,9 +18,12 @@ use futures::{SinkExt, StreamExt, TryStreamExt};
 use http::{Request, StatusCode, header};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
 use tokio_websockets::{Limits, Message, ServerBuilder, WebSocketStream};
+
+use crate::cluster::{Cluster, Duplex};
+use crate::logins::Session;
 
 /// Constant of the handshake in RFC 6455.
 const HANDSHAKE_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -34,20 +39,21 @@ struct Source {
 }
 
 impl Source {
-    fn of(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
-        let (output, input) = tokio::io::split(stream);
-        Self { output: ReaderStream::with_capacity(output, CHUNK_BYTES).boxed(), input: Box::new(input) }
+    fn of((output, input): Duplex) -> Self {
+        Self { output: ReaderStream::with_capacity(output, CHUNK_BYTES).boxed(), input }
     }
 }
 
 /// Answers the handshake of a request for `/socket/PATH`, and starts a task that carries the stream at `/PATH`.
-pub(crate) fn accept(client: Client, proxy: Proxy, request: Request<Body>) -> Result<Response, Fault> {
+pub(crate) fn accept(cluster: Arc<Cluster>, session: Arc<Session>, request: Request<Body>) -> Result<Response, Fault> {
     let headers = request.headers();
     let (Some(key), Some(protocol)) =
         (headers.get(header::SEC_WEBSOCKET_KEY), headers.get(header::SEC_WEBSOCKET_PROTOCOL))
     else {
         return Err(Fault::new(FaultKind::BadRequest, "this path serves only WebSockets"));
     };
+    let full = |_| Fault::new(FaultKind::Conflict, "this browser has too many open streams: close some tabs");
+    let place = session.sockets.clone().try_acquire_owned().map_err(full)?;
     let proof = sha1_smol::Sha1::from([key.as_bytes(), HANDSHAKE_SUFFIX].concat()).digest().bytes();
     let answer = (
         StatusCode::SWITCHING_PROTOCOLS,
@@ -60,28 +66,29 @@ pub(crate) fn accept(client: Client, proxy: Proxy, request: Request<Body>) -> Re
         let carried = async {
             let stream = TokioIo::new(hyper::upgrade::on(request).await?);
             let limits = Limits::default().max_payload_len(Some(MESSAGE_BYTES_MAX));
-            carry(ServerBuilder::new().limits(limits).serve(stream), open(&client, &proxy, &path).await).await
+            carry(ServerBuilder::new().limits(limits).serve(stream), open(&cluster, session.user, &path).await).await
         };
-        if let Err(error) = carried.await {
+        if let Some(Err(error)) = session.ended.run_until_cancelled(carried).await {
             tracing::debug!(%error, path, "a WebSocket failed");
         }
+        drop(place);
     });
     Ok(answer.into_response())
 }
 
-async fn open(client: &Client, proxy: &Proxy, path: &str) -> Result<Source, Fault> {
+async fn open(cluster: &Cluster, user: EndpointId, path: &str) -> Result<Source, Fault> {
     let fault = |error| match error {
         ClientError::Fault(fault) => fault,
         error => Fault::new(FaultKind::Unavailable, format!("{:#}", anyhow::Error::from(error))),
     };
     let name = |text: &str| text.parse().map_err(|error| Fault::new(FaultKind::BadRequest, format!("{error}")));
     match path.strip_prefix("/v1/vms/").and_then(|rest| rest.split_once('/')) {
-        Some((vm, "console")) => client.vm_console(&name(vm)?).await.map(Source::of).map_err(fault),
-        Some((vm, "screen")) => client.tunnel_to_screen(&name(vm)?).await.map(Source::of).map_err(fault),
+        Some((vm, "console")) => cluster.console(user, &name(vm)?).await.map(Source::of).map_err(fault),
+        Some((vm, "screen")) => cluster.screen(user, &name(vm)?).await.map(Source::of).map_err(fault),
         _ => {
             let request = Request::get(path).body(Body::empty());
             let request = request.map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))?;
-            let (head, body) = proxy.forward(request).await.into_parts();
+            let (head, body) = cluster.forward(user, request).await.into_parts();
             if head.status.is_success() {
                 let output = body.into_data_stream().map_err(io::Error::other).boxed();
                 return Ok(Source { output, input: Box::new(tokio::io::sink()) });

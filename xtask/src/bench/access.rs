@@ -1,53 +1,115 @@
-//! Measures access to a Debian guest through a node that does not run it, compared with OpenSSH to a published port of
-//! the same guest.
+//! Measures access to a guest through a node that does not run it, compared with OpenSSH to a published port of the same
+//! guest. Also measures `vm list`, on loopback and to a distant node.
 
 use super::Request;
 use super::samples::{Goal, Results, Samples};
-use crate::{access, guest, process};
+use crate::cluster::{Cluster, JoinMode};
+use crate::{guest, process};
 use anyhow::{Context, Result};
+use blixard_lab::{Family, Lab, Link};
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 const FILE_MIB: usize = 32;
 const KEYSTROKES: usize = 200;
+/// Round trip to the distant node.
+const ROUND_TRIP: Duration = Duration::from_millis(400);
+const PORT: u16 = 7001;
 
-pub(super) fn run(request: &Request) -> Result<Results> {
-    let mut cluster = access::start_cluster(request.binary, &guest::cloud::image()?, request.interrupt)?;
-    let (port, file, key) = (cluster.free_port()?, cluster.dir().join("file"), cluster.dir().join("key"));
-    std::fs::write(&file, vec![7; FILE_MIB << 20])?;
-    process::output(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
-    let (publish, public) = (format!("127.0.0.1:{port}:22"), format!("{}.pub", key.display()));
-    let create = ["run", "debian", "--node", "2", "--memory", "1G", "--publish", &publish, "--ssh-key", &public];
-    process::output(&mut cluster.command_to(1, &[&create[..], &["--", "cloud-init", "status", "--wait"]].concat()))?;
-    let plain = |program: &str| {
+/// OpenSSH with a key of its own, to a published port.
+pub(super) struct PlainSsh {
+    pub(super) port: u16,
+    key: String,
+    public_key: String,
+    publish: String,
+}
+
+impl PlainSsh {
+    pub(super) fn new(cluster: &mut Cluster) -> Result<Self> {
+        let (port, key) = (cluster.free_port()?, cluster.dir().join("key").display().to_string());
+        process::output(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]))?;
+        Ok(Self { port, public_key: format!("{key}.pub"), key, publish: format!("127.0.0.1:{port}:22") })
+    }
+
+    /// Returns the flags that a vm needs for it.
+    pub(super) fn flags(&self) -> [&str; 4] {
+        ["--publish", &self.publish, "--ssh-key", &self.public_key]
+    }
+
+    fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.args(["-F", "/dev/null", "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]);
-        command.arg(format!("-oPort={port}")).arg("-i").arg(&key);
+        command.arg(format!("-oPort={}", self.port)).args(["-i", &self.key]).stdin(Stdio::null());
         command
-    };
+    }
+
+    /// Returns a command that runs a program in the guest.
+    pub(super) fn exec(&self, program: &str) -> Command {
+        let mut command = self.command("ssh");
+        command.args(["root@127.0.0.1", program]);
+        command
+    }
+}
+
+pub(super) fn run(request: &Request) -> Result<Results> {
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
+    cluster.start(1, &JoinMode::NewCluster)?;
+    cluster.start(2, &JoinMode::Peer(1))?;
+    cluster.wait_for("node 2", |cluster| cluster.ask(2, &["cluster", "status"]))?;
+    cluster.import_guest(2, "tiny", guest::LOGIN_INITRD)?;
+    let (ssh, file) = (PlainSsh::new(&mut cluster)?, cluster.dir().join("file"));
+    std::fs::write(&file, vec![7; FILE_MIB << 20])?;
+    cluster.ask(1, &[&["run", "tiny", "--node", "2"], &ssh.flags()[..], &["--", "true"]].concat())?;
     let [mut key_own, mut key_plain, mut list] =
         ["keystroke, `vm exec`", "keystroke, ssh", "`vm list`"].map(|what| Samples::of(what, "ms"));
     let [mut copy_own, mut copy_plain] = ["`vm cp`", "scp"].map(|what| Samples::of(what, "MiB/s"));
     for _ in 0..request.runs {
         request.interrupt.check()?;
-        key_own.add(keystroke_ms(&mut cluster.command_to(1, &["vm", "exec", "debian", "--", "cat"]))?);
-        key_plain.add(keystroke_ms(plain("ssh").args(["debian@127.0.0.1", "cat"]))?);
-        copy_own
-            .add(FILE_MIB as f64 / seconds(cluster.command_to(1, &["vm", "cp"]).arg(&file).arg("debian:/tmp/own"))?);
-        copy_plain.add(FILE_MIB as f64 / seconds(plain("scp").arg(&file).arg("debian@127.0.0.1:/tmp/plain"))?);
+        key_own.add(keystroke_ms(&mut cluster.command_to(1, &["vm", "exec", "tiny", "--", "cat"]))?);
+        key_plain.add(keystroke_ms(&mut ssh.exec("cat"))?);
+        copy_own.add(FILE_MIB as f64 / seconds(cluster.command_to(1, &["vm", "cp"]).arg(&file).arg("tiny:/tmp/own"))?);
+        copy_plain.add(FILE_MIB as f64 / seconds(ssh.command("scp").arg(&file).arg("root@127.0.0.1:/tmp/plain"))?);
         list.add(1000.0 * seconds(&mut cluster.command_to(1, &["vm", "list"]))?);
     }
-    process::output(&mut cluster.command_to(1, &["vm", "delete", "debian"]))?;
+    cluster.ask(1, &["vm", "delete", "tiny"])?;
     cluster.shut_down()?;
+    let distant = distant_list(request)?;
     let goals = [
         Goal::at_least("`vm cp` compared with scp", copy_own.ratio(&copy_plain), 1.0),
         Goal::at_most("`vm list`, median", list.median(), 50.0),
+        Goal::at_most("`vm list` to a distant node, whole round trips", distant.median().map(f64::round), 2.0),
     ];
     Ok(Results {
-        all: vec![key_own, key_plain, copy_own, copy_plain, list],
+        all: vec![key_own, key_plain, copy_own, copy_plain, list, distant],
         goals: goals.into_iter().flatten().collect(),
     })
+}
+
+/// Measures how much longer `vm list` takes on a distant host than on the node's own.
+fn distant_list(request: &Request) -> Result<Samples> {
+    let mut lab = Lab::new()?;
+    let internet = lab.segment(Family::V4)?;
+    let (server, laptop) =
+        (lab.host(internet, Link::default())?, lab.host(internet, Link { delay: ROUND_TRIP / 2, ..Link::default() })?);
+    let (lab, mut cluster) = (Arc::new(lab), Cluster::new(request.binary, request.interrupt)?);
+    cluster.set("BLIXARD_HYPERVISOR", "fake");
+    cluster.assign_host(1, &lab, server, PORT)?;
+    // Number 2 is only a host for commands.
+    cluster.assign_host(2, &lab, laptop, PORT)?;
+    cluster.start(1, &JoinMode::NewCluster)?;
+    cluster.wait_for_voters(1, 1, 1)?;
+    let registry = cluster.registry(1);
+    let list = |host| seconds(cluster.command_to(host, &["vm", "list"]).env("BLIXARD_NODE_ADDR", &registry));
+    // The first packet waits for ARP.
+    list(2)?;
+    let mut round_trips = Samples::of("`vm list` to a distant node", "round trips");
+    for _ in 0..request.runs {
+        round_trips.add((list(2)? - list(1)?) / ROUND_TRIP.as_secs_f64());
+    }
+    cluster.shut_down()?;
+    Ok(round_trips)
 }
 
 fn seconds(command: &mut Command) -> Result<f64> {

@@ -19,7 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const IMAGE: &str = "tiny";
-const VM: &str = "probe";
+pub(super) const VM: &str = "probe";
 /// Longest time that a cluster may add to the boot of QEMU itself, in milliseconds.
 const GOAL_MS: f64 = 100.0;
 /// Guard's sockets in QEMU's arguments, and their replacements in the bare run.
@@ -34,7 +34,7 @@ const DESCRIPTORS: [&str; 2] = ["/proc/self/fd/", "/dev/fdset/"];
 /// Option that passes a descriptor to QEMU. The set has the same number as the descriptor.
 const ADD_FD: &str = "-add-fd";
 /// File that is deleted with the vm, so it is copied.
-const SEED: &str = "seed.img";
+pub(super) const SEED: &str = "seed.img";
 /// File with the guard's instructions. It lists the passed files in the order of their descriptors.
 const PLAN: &str = "plan.json";
 const FIRST_FILE_FD: usize = 100;
@@ -48,10 +48,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
-    let file = |name: &str| guest::folder().join(name).display().to_string();
-    let (kernel, initrd) = (file(guest::KERNEL), file(guest::INITRD));
-    let import = ["image", "import", "--name", IMAGE, "--kernel", &kernel, "--initrd", &initrd];
-    cluster.ask(1, &[&import[..], &["--cmdline", "console=ttyS0 quiet"]].concat())?;
+    cluster.import_guest(1, IMAGE, guest::INITRD)?;
     for run in 1..=request.runs {
         let started = Instant::now();
         let elapsed_ms = || started.elapsed().as_secs_f64() * 1000.0;
@@ -80,13 +77,13 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 }
 
 /// Arguments with which a node runs QEMU.
-struct Qemu {
+pub(super) struct Qemu {
     words: Vec<String>,
 }
 
 impl Qemu {
     /// Reads the arguments from the vm's process, and copies its seed disk, which is deleted with the vm.
-    fn of(cluster: &Cluster) -> Result<Self> {
+    pub(super) fn of(cluster: &Cluster) -> Result<Self> {
         let view = cluster.ask_json(1, &["vm", "status", VM])?;
         let pid = cluster::unsigned(&view, "/live/pid")?;
         let line = fs::read(format!("/proc/{pid}/cmdline")).context("read QEMU's command line")?;
@@ -102,7 +99,7 @@ impl Qemu {
         Ok(Self { words: bare_arguments(line.split_terminator('\0'), &paths.collect::<Vec<_>>())? })
     }
 
-    fn command(&self) -> Command {
+    pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.words[0]);
         command.args(&self.words[1..]);
         command

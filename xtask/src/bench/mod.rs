@@ -7,6 +7,7 @@ mod access;
 mod away;
 mod boot;
 mod comparators;
+mod dashboard;
 mod etcd;
 mod failover;
 mod formation;
@@ -16,6 +17,8 @@ mod internet;
 mod lazy;
 mod limit;
 mod load;
+mod login;
+mod logs;
 mod reach;
 mod samples;
 mod scale;
@@ -103,9 +106,20 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "access",
-        about: "keystrokes and `vm cp` through two nodes, compared with ssh and scp to a published port; needs root",
+        about: "keystrokes and `vm cp` through two nodes, compared with ssh and scp to a published port; `vm list`; needs root",
         run: access::run,
     },
+    Bench {
+        name: "login",
+        about: "from `blixard run` to the answer of a command in the guest, compared with bare QEMU and virt-install",
+        run: login::run,
+    },
+    Bench {
+        name: "dashboard",
+        about: "first paint of the dashboard with 50 nodes and 1,000 vms, and the processor time of an open page",
+        run: dashboard::run,
+    },
+    Bench { name: "logs", about: "the last hour of ten logs of 1 GiB each, compared with grep", run: logs::run },
     Bench {
         name: "transfer",
         about: "an image of 1 GiB to a node from one, two and three sources, compared with a bare stream and rsync",

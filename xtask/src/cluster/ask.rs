@@ -1,7 +1,7 @@
 //! Queries nodes through the `blixard` binary, with a time limit on each command.
 
 use super::{Cluster, POLL, TIMEOUT};
-use crate::process;
+use crate::{guest, process};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -33,6 +33,13 @@ impl Cluster {
         let mut command = self.command(node, arguments);
         command.env("BLIXARD_NODE_ADDR", self.registry(node));
         command
+    }
+
+    /// Imports the tiny guest as an image, with one of its initial ramdisks.
+    pub(crate) fn import_guest(&self, node: u64, name: &str, initrd: &str) -> Result<Value> {
+        let [kernel, initrd] = [guest::KERNEL, initrd].map(|file| guest::folder().join(file).display().to_string());
+        let files = ["--kernel", &kernel, "--initrd", &initrd, "--cmdline", "console=ttyS0 quiet"];
+        self.ask_json(node, &[&["image", "import", "--name", name], &files[..]].concat())
     }
 
     /// Runs a command that queries the given node, and returns its output. Returns an error when it does not exit with

@@ -44,11 +44,7 @@ fn form(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
 
 /// Imports the image, and returns a node that neither holds it nor is expected to fetch it.
 fn import(cluster: &mut Cluster, progress: &mut Progress) -> Result<u64> {
-    let file = |name: &str| guest::folder().join(name).display().to_string();
-    let (kernel, initrd) = (file(guest::KERNEL), file(guest::INITRD));
-    let cmdline = ["--cmdline", "console=ttyS0 quiet"];
-    let import = ["image", "import", "--name", IMAGE, "--kernel", &kernel, "--initrd", &initrd];
-    let image = cluster.ask_json(FIRST_NODE, &[&import[..], &cmdline].concat())?;
+    let image = cluster.import_guest(FIRST_NODE, IMAGE, guest::LOGIN_INITRD)?;
     let size = mebibytes(cluster::unsigned(&image, "/bytes")?);
     let (holders, wanted) = cluster.wait_for("a second copy of the image being planned", |cluster| {
         let image = cluster.ask_json(FIRST_NODE, &["image", "show", IMAGE])?;
@@ -131,6 +127,29 @@ fn boot(cluster: &mut Cluster, progress: &mut Progress, target: u64) -> Result<V
     let port = vm.port.context("no port is published")?;
     progress.step_done(&format!("the guest's web server answers at http://127.0.0.1:{port}/: hello from {WEB}"));
     Ok(vm)
+}
+
+/// Runs a command in a new vm, and copies files to the first vm and back.
+pub(super) fn use_guests(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Result<()> {
+    let started = Instant::now();
+    let name = cluster.ask(FIRST_NODE, &["run", IMAGE, "--name", "new", "--memory", MEMORY, "--", "hostname"])?;
+    ensure!(name == "new\n", "`hostname` in the new vm printed {name:?}");
+    let took = seconds(started.elapsed());
+    progress.step_done(&format!("`blixard run {IMAGE} -- hostname` created a vm and logged in to it in {took}"));
+    cluster.ask(FIRST_NODE, &["vm", "delete", "new"])?;
+
+    let (site, page) = (cluster.dir().join("site"), "copied with vm cp\n");
+    fs::create_dir(&site).and_then(|()| fs::write(site.join("page"), page)).context("write a folder to copy")?;
+    cluster.ask(FIRST_NODE, &["vm", "cp", "site", &format!("{}:/www", vm.name)])?;
+    let command = ["vm", "exec", vm.name, "--", "sh", "-c", "cat - /www/site/page | tee /tmp/both"];
+    let printed = cluster.ask_with_input(FIRST_NODE, &command, "typed into vm exec\n")?;
+    cluster.ask(FIRST_NODE, &["vm", "cp", &format!("{}:/tmp/both", vm.name), "both"])?;
+    let copied = fs::read_to_string(cluster.dir().join("both")).context("read the copy")?;
+    let expected = format!("typed into vm exec\n{page}");
+    ensure!(printed == expected && copied == expected, "the guest printed {printed:?}, and its file has {copied:?}");
+    progress.step_done(&format!("`vm cp` and `vm exec` reached vm {} through node 1, with no port for ssh", vm.name));
+    progress.show_output(&printed);
+    Ok(())
 }
 
 /// Kills a node that does not run the vm, then the vm's own node.
@@ -283,7 +302,7 @@ pub(super) fn print_commands_to_try(cluster: &Cluster, binary: &Path, vm: &Vm) -
     println!("  alias blixard={}", binary.display());
     println!("  blixard cluster status");
     println!("  blixard vm console {name}                           # Enter for a prompt, Ctrl-] leaves");
-    println!("  blixard vm create mine --image {IMAGE} --memory {MEMORY}");
+    println!("  blixard run {IMAGE} --name mine --memory {MEMORY}              # a shell in a new vm");
     println!("  blixard vm explain mine");
     println!("  kill -9 {}                                   # node {node}; vm {name} continues", cluster.pid(node)?);
     if let Some(port) = vm.port {

@@ -1,7 +1,6 @@
 //! Builds a cloud image of Debian from its packages: systemd, cloud-init, ssh and the guest agent.
 
 use super::{disk, folder, packages};
-use crate::distribution::Distribution;
 use crate::{process, setup};
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -36,7 +35,7 @@ pub(crate) fn image() -> Result<PathBuf> {
     command.args(["--variant=minbase", "--format=directory", "--include", PACKAGES]);
     process::output(command.args(["--customize-hook", GENERALISE, RELEASE]).arg(&system))?;
     let read = |name: &str| fs::read(system.join(name)).with_context(|| format!("read /{name} of the image"));
-    let tools = packages::fetch(Distribution::of_this_machine()?, &folder(), false)?;
+    let tools = packages::fetch(packages::for_booting, &folder(), false)?;
     disk::make(&tools.root, &read("vmlinuz")?, &read("initrd.img")?, Some(&system), &image)?;
     fs::remove_dir_all(&system).with_context(|| format!("remove {}", system.display()))?;
     Ok(image)

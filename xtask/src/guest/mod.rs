@@ -1,8 +1,9 @@
 //! Builds a tiny bootable Linux guest in `target/guest`, for tests and the demo.
 //!
 //! The folder contains `vmlinuz` (the distribution's kernel), `initrd.gz` (busybox, drivers and a few scripts),
-//! `disk.qcow2` (both, with a boot loader) and `guest.json` (a record of the sources). Packages are downloaded and
-//! unpacked, never installed. Nothing is built when the same recipe has made the existing files.
+//! `disk.qcow2` (both, with a boot loader), `initrd-login.gz` (with an ssh server) and `guest.json` (a record of the
+//! sources). Packages are downloaded and unpacked, never installed.
+//! Nothing is built when the same recipe has made the existing files.
 //!
 //! ```text
 //! packages -> unpacked/ -> modules -> initramfs -> cpio -> initrd.gz -+-> disk.qcow2
@@ -16,13 +17,13 @@ pub(crate) mod cloud;
 mod cpio;
 mod disk;
 mod initramfs;
+mod login;
 mod modules;
 mod packages;
 mod qmp;
 
 pub(crate) use boot_check::page;
 
-use crate::distribution::Distribution;
 use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,8 @@ const RECORD: &str = "guest.json";
 pub(crate) const KERNEL: &str = "vmlinuz";
 /// File name of the guest's initial ramdisk, below [`folder`].
 pub(crate) const INITRD: &str = "initrd.gz";
+/// File name of the initial ramdisk that also has an ssh server, below [`folder`].
+pub(crate) const LOGIN_INITRD: &str = "initrd-login.gz";
 const DISK: &str = "disk.qcow2";
 
 /// Sources that determine the output. A change in one of them makes the existing files stale.
@@ -50,10 +53,12 @@ const RECIPE: &[&str] = &[
     include_str!("cpio.rs"),
     include_str!("disk.rs"),
     include_str!("initramfs.rs"),
+    include_str!("login.rs"),
     include_str!("modules.rs"),
     include_str!("packages.rs"),
     include_str!("files/inittab"),
     include_str!("files/rc"),
+    include_str!("files/rc.local"),
     include_str!("files/profile"),
     include_str!("files/udhcpc.script"),
     include_str!("files/power-button"),
@@ -136,8 +141,7 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     }
     let started = Instant::now();
     setup::install_missing(setup::GUEST)?;
-    let distribution = Distribution::of_this_machine()?;
-    let packages = packages::fetch(distribution, folder, refresh)?;
+    let packages = packages::fetch(packages::for_booting, folder, refresh)?;
     let kernel = Kernel::find(&packages.root)?;
     let busybox = static_busybox(&packages.root)?;
     let modules = modules::collect(&kernel.modules, &busybox)?;
@@ -147,9 +151,12 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     let _ = fs::remove_file(folder.join(RECORD));
     publish(folder, KERNEL, &image)?;
     publish(folder, INITRD, &initrd)?;
+    // The kernel unpacks the second archive over the first.
+    let login = gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
+    publish(folder, LOGIN_INITRD, &[&initrd[..], &login].concat())?;
     disk::make(&packages.root, &image, &initrd, None, &folder.join(DISK)).context("build the disk image")?;
     let mut outputs = Vec::new();
-    for name in [KERNEL, INITRD, DISK] {
+    for name in [KERNEL, INITRD, LOGIN_INITRD, DISK] {
         outputs.push(Output { name: name.to_owned(), bytes: fs::metadata(folder.join(name))?.len() });
     }
     let record = Record {

@@ -1,5 +1,5 @@
-//! Downloads the distribution's packages of kernel, busybox and boot loader, and unpacks them below `target/guest`
-//! without installing them.
+//! Downloads packages of the distribution, and unpacks them below `target/guest` without
+//! installing them.
 //!
 //! Downloads are kept. The next build reuses them without a network, unless `refresh` is set.
 
@@ -13,6 +13,9 @@ use std::process::Command;
 /// List of the downloaded files, one per line. It is written last, so an interrupted download has none.
 const COMPLETE: &str = "complete";
 
+/// Function that returns the names of the packages to download.
+pub(super) type Wanted = fn(Distribution) -> Result<Vec<String>>;
+
 /// The unpacked packages.
 #[derive(Debug)]
 pub(super) struct Packages {
@@ -23,11 +26,12 @@ pub(super) struct Packages {
 }
 
 /// Downloads missing packages (all of them with `refresh`), and unpacks them into an empty folder.
-pub(super) fn fetch(distribution: Distribution, folder: &Path, refresh: bool) -> Result<Packages> {
+pub(super) fn fetch(wanted: Wanted, folder: &Path, refresh: bool) -> Result<Packages> {
+    let distribution = Distribution::of_this_machine()?;
     let downloads = folder.join("packages");
     let files = match earlier_download(&downloads) {
         Some(files) if !refresh => files,
-        _ => download(distribution, &downloads)?,
+        _ => download(distribution, wanted, &downloads)?,
     };
     let root = folder.join("unpacked");
     remove(&root)?;
@@ -46,22 +50,22 @@ fn earlier_download(downloads: &Path) -> Option<Vec<String>> {
 }
 
 /// Downloads all packages. An earlier download is replaced only when the new one is complete.
-fn download(distribution: Distribution, downloads: &Path) -> Result<Vec<String>> {
+fn download(distribution: Distribution, wanted: Wanted, downloads: &Path) -> Result<Vec<String>> {
     let part = downloads.with_extension("part");
     remove(&part)?;
     fs::create_dir_all(&part).with_context(|| format!("create {}", part.display()))?;
-    let files = download_to(distribution, &part)?;
+    let files = download_to(distribution, wanted, &part)?;
     remove(downloads)?;
     fs::rename(&part, downloads).with_context(|| format!("rename {}", part.display()))?;
     Ok(files)
 }
 
-fn download_to(distribution: Distribution, downloads: &Path) -> Result<Vec<String>> {
-    if let Err(error) = run_download(distribution, downloads) {
+fn download_to(distribution: Distribution, wanted: Wanted, downloads: &Path) -> Result<Vec<String>> {
+    if let Err(error) = run_download(distribution, wanted, downloads) {
         let Some(update) = distribution.update_command() else { return Err(error) };
         println!("guest: {error:#}; trying again with fresh package lists");
         distribution::as_root(&update)?;
-        run_download(distribution, downloads)?;
+        run_download(distribution, wanted, downloads)?;
     }
     let mut files = Vec::new();
     for entry in fs::read_dir(downloads)? {
@@ -86,8 +90,8 @@ fn is_package(name: &str) -> bool {
         || (name.contains(".pkg.tar") && !name.ends_with(".sig"))
 }
 
-fn run_download(distribution: Distribution, downloads: &Path) -> Result<()> {
-    let packages = required_packages(distribution)?;
+fn run_download(distribution: Distribution, wanted: Wanted, downloads: &Path) -> Result<()> {
+    let packages = wanted(distribution)?;
     println!("guest: downloading {}", packages.join(", "));
     let mut command = match distribution {
         Distribution::Debian | Distribution::Ubuntu => {
@@ -119,7 +123,7 @@ fn run_download(distribution: Distribution, downloads: &Path) -> Result<()> {
 
 /// Returns the packages with the kernel and its modules, a static busybox, GRUB, and the program that builds GRUB
 /// images.
-fn required_packages(distribution: Distribution) -> Result<Vec<String>> {
+pub(super) fn for_booting(distribution: Distribution) -> Result<Vec<String>> {
     let fixed: &[&str] = match distribution {
         Distribution::Debian => {
             let kernel = current_kernel("linux-image-cloud-amd64")?;
@@ -144,6 +148,21 @@ fn required_packages(distribution: Distribution) -> Result<Vec<String>> {
         Distribution::Alpine => &["linux-virt", "busybox-static", "grub-bios", "grub", "device-mapper-libs"],
     };
     Ok(owned(fixed))
+}
+
+/// Returns the packages with OpenSSH's server, and on Debian those with its libraries that this machine lacks.
+pub(super) fn for_logins(distribution: Distribution) -> Result<Vec<String>> {
+    Ok(match distribution {
+        Distribution::Debian | Distribution::Ubuntu => {
+            let mut plan = Command::new("apt-get");
+            let plan =
+                process::text(plan.args(["install", "--simulate", "--no-install-recommends", "openssh-server"]))?;
+            let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+            missing.filter(|name| name.starts_with("lib")).chain(["openssh-server"]).map(str::to_owned).collect()
+        }
+        Distribution::Fedora | Distribution::Alpine => owned(&["openssh-server"]),
+        Distribution::Arch => owned(&["openssh"]),
+    })
 }
 
 fn owned(names: &[&str]) -> Vec<String> {

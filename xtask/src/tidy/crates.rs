@@ -14,7 +14,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-consensus", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-blobs", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-api", &["blixard-core", "blixard-runtime", "blixard-transport"]),
-    ("blixard-ui", &["blixard-api"]),
+    ("blixard-ui", &["blixard-core", "blixard-api"]),
     ("blixard-simulator", &["blixard-core", "blixard-runtime", "blixard-consensus"]),
     (
         "blixard-node",
@@ -26,6 +26,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-consensus",
             "blixard-blobs",
             "blixard-api",
+            "blixard-ui",
         ],
     ),
     ("blixard", &["blixard-core", "blixard-hypervisor", "blixard-api", "blixard-node", "blixard-ui", "blixard-lab"]),

@@ -68,10 +68,11 @@ const EFFECTS: &[Effect] = &[
         allowed_folders: &[
             HYPERVISOR,
             "crates/blixard-lab/src/",
+            "crates/blixard-node/src/logs/journal.rs",
             "crates/blixard/src/cli/vm/ssh.rs",
             "crates/blixard/src/cli/ui.rs",
         ],
-        advice: "only the hypervisor crate starts other programs, and the command line ssh and a browser",
+        advice: "only the hypervisor crate starts other programs, a node journalctl, and the command line ssh and a browser",
     },
 ];
 

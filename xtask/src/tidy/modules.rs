@@ -19,8 +19,13 @@ const MODULES: &[(&str, &[&str])] = &[
     ("outbound", &[]),
     ("logs", &["outbound"]),
     ("notify", &["outbound"]),
-    ("api", &["documents", "transfers", "shares", "agent", "catalogs", "doctor", "history", "logs", "notify"]),
-    ("http", &["api"]),
+    ("listener", &[]),
+    ("dashboard", &["listener"]),
+    (
+        "api",
+        &["documents", "transfers", "shares", "agent", "catalogs", "doctor", "history", "logs", "notify", "dashboard"],
+    ),
+    ("http", &["api", "listener"]),
     ("config", &[]),
     // Decoders of bytes from outside, for tests.
     ("decoders", &["api", "catalogs", "documents", "lazy", "shares", "config"]),

@@ -8,17 +8,15 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use axum::body::Body;
 use blixard_core::{RequestId, VmName};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use http::Request;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{sleep, timeout};
 
-use super::{Client, ClientError, unreachable};
+use super::{Client, ClientError, unreachable, upgrade_request};
 use crate::console::{ConsolePosition, ConsoleQuery, bytes_after};
 use crate::fault::FaultKind;
 use crate::headers::CONSOLE_UPGRADE;
@@ -96,12 +94,7 @@ impl Client {
         shown: Option<u64>,
     ) -> Result<(ConsolePosition, Stream), ClientError> {
         let query = ConsoleQuery { console: Some(id), shown };
-        let request = Request::get(query.path(&format!("/v1/vms/{name}/console")))
-            .header(http::header::HOST, "blixard")
-            .header(http::header::CONNECTION, "upgrade")
-            .header(http::header::UPGRADE, CONSOLE_UPGRADE)
-            .body(Body::empty())
-            .map_err(unreachable)?;
+        let request = upgrade_request(&query.path(&format!("/v1/vms/{name}/console")), CONSOLE_UPGRADE)?;
         let answer = self.once(request).await?;
         let position = ConsolePosition::of(answer.headers());
         let position =

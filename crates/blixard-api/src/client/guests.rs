@@ -3,17 +3,16 @@
 use std::io;
 
 use anyhow::anyhow;
-use axum::body::Body;
 use blixard_core::{VmChange, VmId, VmName};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use http::{Method, Request, header};
+use http::Method;
 use hyper_util::rt::TokioIo;
 
-use super::{ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachable};
+use super::{ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachable, upgrade_request};
 use crate::headers::{LOG_POSITION_HEADER, TUNNEL_UPGRADE, VM_HEADER};
-use crate::views::{LogIn, LoginView, VmView};
+use crate::views::{AdjustedView, LogIn, LoginView, VmView};
 use blixard_transport::Protocol;
 
 /// Stream of bytes to and from a guest.
@@ -48,11 +47,11 @@ impl Client {
         self.call(Method::POST, &format!("/v1/vms/{name}/change"), Some(change)).await
     }
 
-    /// Returns when the running guest has the ports and the disk size of its vm.
+    /// Returns when the running guest has the ports and the disk size of its vm, and if possible its size.
     ///
     /// # Errors
     /// With the reason why it does not.
-    pub async fn adjust_vm(&self, name: &VmName) -> Result<(), ClientError> {
+    pub async fn adjust_vm(&self, name: &VmName) -> Result<AdjustedView, ClientError> {
         self.call(Method::POST, &format!("/v1/vms/{name}/adjust"), None::<&()>).await
     }
 
@@ -85,8 +84,7 @@ impl Client {
         let open = || async {
             let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
             let connection = self.transport.dial_known(node, Protocol::Api).await.map_err(unreachable)?;
-            let request = Request::get(path).header(header::HOST, "blixard").header(header::CONNECTION, "upgrade");
-            let request = request.header(header::UPGRADE, TUNNEL_UPGRADE).body(Body::empty()).map_err(unreachable)?;
+            let request = upgrade_request(path, TUNNEL_UPGRADE)?;
             let answer = answer_of(self.send_on(&connection, request).await?).await?;
             let stream = hyper::upgrade::on(answer).await.map_err(|error| ClientError::Lost(error.into()))?;
             Ok(TokioIo::new(stream))

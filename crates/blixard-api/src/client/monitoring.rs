@@ -1,14 +1,37 @@
-//! Requests for what nodes have recorded: figures and log lines.
+//! Requests for watching a cluster: figures, log lines, notices of changes, and logins to dashboards.
 
 use std::time::Duration;
 
 use blixard_core::{NodeId, VmName};
+use futures::stream::BoxStream;
+use http::Method;
 
 use super::documents::escaped;
-use super::{Client, ClientError};
-use crate::views::{HistoryView, LogPage, LogSearch};
+use super::{Client, ClientError, lines_of};
+use crate::views::{ChangeView, DashboardLinkView, Followed, HistoryView, LogPage, LogSearch};
 
 impl Client {
+    /// Returns a notice at once, and another whenever some data may have changed on `node`, or without one on any node.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn watch_changes(
+        &self,
+        of: Followed,
+        node: Option<NodeId>,
+    ) -> Result<BoxStream<'static, anyhow::Result<ChangeView>>, ClientError> {
+        let node = node.map_or_else(String::new, |node| format!("&node={node}"));
+        Ok(lines_of(self.stream(&format!("/v1/changes?of={}{node}", of.word())).await?, "changes"))
+    }
+
+    /// Returns a link that logs one browser in to the dashboard of a node.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn dashboard_link(&self, node: NodeId) -> Result<DashboardLinkView, ClientError> {
+        self.call(Method::POST, &format!("/v1/dashboard/links?node={node}"), None::<&()>).await
+    }
+
     /// Returns the figures of a node over the last `span`, at most two days.
     ///
     /// # Errors

@@ -22,6 +22,13 @@ pub struct VmOptionsView {
     pub size_until_restart: Option<GuestSize>,
 }
 
+/// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+pub struct AdjustedView {
+    /// Reason why the guest does not have the processors and memory of the vm; `null` if it has them.
+    pub not_resized: Option<String>,
+}
+
 /// Request for a certificate that logs in to a guest.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -15,7 +15,7 @@ pub(crate) fn change(json: &str) -> VmChange {
 
 pub(crate) fn guest_report() -> GuestReport {
     let cloud_init = Some(CloudInitReport { is_finished: true, error: Some("a script failed".into()) });
-    GuestReport { addresses: vec![[10, 0, 2, 15].into()], cloud_init }
+    GuestReport { addresses: vec![[10, 0, 2, 15].into()], cloud_init, size: None }
 }
 
 /// Applies a change, and checks that the state stays valid.

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use super::growth::{MEMORY_SLOTS, Room};
 use crate::equipment::Equipment;
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, InheritedFile, SEED_FILE, VARIABLES_FILE};
 use crate::observed::Accelerator;
@@ -40,6 +41,7 @@ pub(super) struct Host {
     pub(super) has_microvm: bool,
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
+    pub(super) room: Room,
 }
 
 /// Machine type of a guest, which decides how devices are attached.
@@ -119,8 +121,12 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
             option("cpu", EMULATED_CPU.into());
         }
     }
-    option("smp", spec.vcpus.to_string());
-    option("m", format!("{}M", spec.memory_mib));
+    let room = if machine == Machine::Q35 { host.room.of(spec) } else { Room::default() };
+    let more_vcpus = (room.vcpus > spec.vcpus).then(|| format!(",maxcpus={}", room.vcpus));
+    option("smp", format!("{}{}", spec.vcpus, more_vcpus.unwrap_or_default()));
+    let more_memory =
+        (room.memory_mib > spec.memory_mib).then(|| format!(",slots={MEMORY_SLOTS},maxmem={}M", room.memory_mib));
+    option("m", format!("{}M{}", spec.memory_mib, more_memory.unwrap_or_default()));
     if let Boot::Kernel { kernel, initrd, cmdline, .. } = &spec.boot {
         option("kernel", files.reopen_path(kernel));
         if let Some(initrd) = initrd {
@@ -327,8 +333,13 @@ mod tests {
     use crate::spec::tests::sample;
     use crate::spec::{DiskFormat, Protocol, Seed};
 
-    const TCG: Host =
-        Host { accelerator: Accelerator::Tcg, tsc_khz: Some(2_596_134), has_microvm: true, has_open_timeout: true };
+    const TCG: Host = Host {
+        accelerator: Accelerator::Tcg,
+        tsc_khz: Some(2_596_134),
+        has_microvm: true,
+        has_open_timeout: true,
+        room: Room { vcpus: 8, memory_mib: 16_000 },
+    };
     const KVM: Host = Host { accelerator: Accelerator::Kvm, ..TCG };
 
     /// Compares the command line with a file in `testdata/`: one argument with its value per line, then the inherited
@@ -394,6 +405,19 @@ mod tests {
         let disk = LaunchSpec { boot: Boot::Disk(base), ..sample() };
         check("disk-tcg.txt", &disk, TCG);
         check("disk-everything-kvm.txt", &everything(disk), KVM);
+    }
+
+    #[test]
+    fn only_larger_guests_on_a_pc_get_room_to_grow() {
+        let size = |vcpus, memory_mib, host| {
+            let argv =
+                command_line(&LaunchSpec { vcpus, memory_mib, ..sample() }, &Equipment::default(), None, host).argv;
+            argv.into_iter().skip_while(|word| word != "-smp").take(4).collect::<Vec<_>>().join(" ")
+        };
+        let pc = Host { has_microvm: false, ..KVM };
+        assert_eq!(size(1, 1024, pc), "-smp 1,maxcpus=8 -m 1024M,slots=16,maxmem=16000M");
+        assert_eq!(size(12, 16_000, pc), "-smp 12 -m 16000M");
+        assert_eq!([size(1, 1023, pc), size(1, 1024, KVM)], ["-smp 1 -m 1023M", "-smp 1 -m 1024M"]);
     }
 
     #[test]

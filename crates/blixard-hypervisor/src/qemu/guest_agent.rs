@@ -38,10 +38,11 @@ pub(crate) fn facts_of(interfaces: &Value, status: Option<&Value>) -> GuestFacts
         addresses: addresses.filter_map(|address| address["ip-address"].as_str()?.parse().ok()).collect(),
         is_configured: stages.map(|[.., last]| !last["finished"].is_null()),
         configuration_error: errors.find_map(Value::as_str).map(str::to_owned),
+        ..GuestFacts::default()
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 

@@ -18,7 +18,7 @@ use crate::equipment::{GuestFacts, TunnelEnd};
 use crate::folder::{AGENT_SOCKET, Folder, MONITOR_SOCKET};
 use crate::observed::VmState;
 use crate::qmp::Session;
-use crate::spec::{PortForward, Protocol};
+use crate::spec::{LaunchSpec, PortForward, Protocol};
 
 /// Time limit of a session with the monitor. It takes milliseconds, but other sessions may be ahead of it.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(8);
@@ -28,7 +28,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const TUNNEL_TRIES: usize = 8;
 
 impl QemuDriver {
-    fn running(&self, vm: &str) -> Result<Folder, GuestError> {
+    pub(super) fn running(&self, vm: &str) -> Result<Folder, GuestError> {
         let is_running = self.observe(vm).is_some_and(|seen| matches!(seen.vm.state, VmState::Running(_)));
         self.folder(vm).filter(|_| is_running).ok_or(GuestError::NotRunning)
     }
@@ -51,14 +51,9 @@ impl QemuDriver {
 
     pub(super) fn ask_guest(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
         let folder = self.running(vm)?;
-        // QEMU does not read from the channel before the guest has opened it, so connections would pile up.
-        let channels = monitor(&folder)?.execute("query-chardev", json!({}))?;
-        let mut channels = channels.as_array().into_iter().flatten();
-        if !channels.any(|channel| channel["label"] == AGENT_CHARDEV && channel["frontend-open"] == true) {
-            return Ok(None);
-        }
-        let mut agent = Session::agent(folder.connect(AGENT_SOCKET)?, AGENT_TIMEOUT, random() as u32)?;
-        Ok(Some(guest_agent::facts(&mut agent)?))
+        let Some(mut agent) = agent(&folder)? else { return Ok(None) };
+        let spec = recorded_spec(&folder)?;
+        Ok(Some(GuestFacts { vcpus: spec.vcpus, memory_mib: spec.memory_mib, ..guest_agent::facts(&mut agent)? }))
     }
 
     /// Changes a running vm step by step. The recorded spec follows each step, so that a repeated call skips it.
@@ -71,7 +66,7 @@ impl QemuDriver {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = self.running(vm)?;
-        let mut spec = folder.spec().map_err(io::Error::other)?.ok_or(GuestError::NotRunning)?;
+        let mut spec = recorded_spec(&folder)?;
         let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {
             of.iter().filter(|port| !from.contains(port)).copied().collect()
         };
@@ -107,7 +102,22 @@ impl QemuDriver {
     }
 }
 
-fn monitor(folder: &Folder) -> Result<Session, GuestError> {
+pub(super) fn recorded_spec(folder: &Folder) -> Result<LaunchSpec, GuestError> {
+    folder.spec().map_err(io::Error::other)?.ok_or(GuestError::NotRunning)
+}
+
+/// Begins a session with the guest's agent, if one runs.
+pub(super) fn agent(folder: &Folder) -> Result<Option<Session>, GuestError> {
+    // QEMU does not read from the channel before the guest has opened it, so connections would pile up.
+    let channels = monitor(folder)?.execute("query-chardev", json!({}))?;
+    let mut channels = channels.as_array().into_iter().flatten();
+    if !channels.any(|channel| channel["label"] == AGENT_CHARDEV && channel["frontend-open"] == true) {
+        return Ok(None);
+    }
+    Ok(Some(Session::agent(folder.connect(AGENT_SOCKET)?, AGENT_TIMEOUT, random() as u32)?))
+}
+
+pub(super) fn monitor(folder: &Folder) -> Result<Session, GuestError> {
     match folder.connect(MONITOR_SOCKET) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(GuestError::NeedsRestart("an earlier release of Blixard started the vm"))

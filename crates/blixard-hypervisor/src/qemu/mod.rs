@@ -2,6 +2,7 @@
 
 mod argv;
 mod features;
+mod growth;
 pub(crate) mod guest_agent;
 mod launch;
 mod live;
@@ -250,6 +251,10 @@ impl Driver for QemuDriver {
 
     fn adjust(&self, vm: &str, publish: &[PortForward], disk_bytes: Option<u64>) -> Result<(), GuestError> {
         self.adjust_running(vm, publish, disk_bytes)
+    }
+
+    fn grow(&self, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), GuestError> {
+        self.grow_running(vm, vcpus, memory_mib)
     }
 
     fn tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {

@@ -5,13 +5,14 @@ use std::io;
 use std::path::Path;
 
 use super::argv::{self, Host};
+use super::growth::Room;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
 use crate::equipment::Equipment;
 use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Plan, SEED_FILE, VARIABLES_FILE};
-use crate::host::cgroup;
+use crate::host::{self, cgroup};
 use crate::observed::Accelerator;
 use crate::seed;
 use crate::spec::{BaseDisk, Boot, DiskFormat, LaunchSpec};
@@ -79,7 +80,10 @@ impl QemuDriver {
         let features = self.features(program).ok();
         let (has_microvm, has_open_timeout) =
             features.map_or((true, true), |features| (features.has_microvm, features.has_open_timeout));
-        Ok(Host { accelerator, tsc_khz: probed.tsc_khz, has_microvm, has_open_timeout })
+        // Without these facts, guests only cannot grow while they run.
+        let sizes = host::probe(Path::new("/")).ok().zip(fs::read_to_string("/proc/cpuinfo").ok());
+        let room = sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
+        Ok(Host { accelerator, tsc_khz: probed.tsc_khz, has_microvm, has_open_timeout, room: room.unwrap_or_default() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Keeps running guests and the cluster in step: applies changed ports and disk sizes, and reports what the agents in the
+//! Keeps running guests and the cluster in step: applies changed ports and sizes, and reports what the agents in the
 //! guests say. Also opens tunnels into guests.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use blixard_core::limits::{GUEST_ADDRESSES_MAX, REASON_BYTES_MAX};
 use blixard_core::{
-    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, Observed, Phase, PublishedPort, State, Vm, VmId,
+    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Observed, Phase, PublishedPort,
+    State, Vm, VmId,
 };
 use blixard_hypervisor::{GuestError, GuestFacts, TunnelEnd};
 use futures::StreamExt;
@@ -29,7 +30,7 @@ const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
 const VISITS_MAX: usize = 8;
 
 /// Launch of a guest, and the parts of its spec that can change while it runs.
-type Wanted = (Observed, Vec<PublishedPort>, u64);
+type Wanted = (Observed, Vec<PublishedPort>, u64, GuestSize);
 
 /// Schedule of the visits of one guest.
 struct Visits {
@@ -69,7 +70,7 @@ impl Agent {
     fn running_guests(&self, state: &State) -> BTreeMap<VmId, Wanted> {
         let wanted = |vm: &Vm| {
             let observed = vm.observed.clone().filter(|observed| observed.phase == Phase::Running)?;
-            Some((vm.id, (observed, vm.spec.publish.clone(), vm.spec.disk_mib)))
+            Some((vm.id, (observed, vm.spec.publish.clone(), vm.spec.disk_mib, state.wanted_size(vm))))
         };
         state.vms_on(self.inner.me).filter_map(wanted).collect()
     }
@@ -78,6 +79,9 @@ impl Agent {
         let adjusted = self.adjust(vm).await;
         if let Err(error) = &adjusted {
             tracing::debug!(%vm, %error, "cannot apply the changes of a vm to its running guest");
+        }
+        if let Err(error) = self.grow(vm).await {
+            tracing::debug!(%vm, %error, "cannot give a running guest the size of its vm");
         }
         let report = match self.blocking(move |driver| driver.guest_facts(&vm.to_string())).await {
             Ok(facts) => facts.map(report_of),
@@ -110,6 +114,13 @@ impl Agent {
         self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await
     }
 
+    /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.
+    pub(crate) async fn grow(&self, vm: VmId) -> Result<(), GuestError> {
+        let size = self.inner.raft.read(|state| state.vms.get(&vm).map(|vm| state.wanted_size(vm)));
+        let GuestSize { vcpus, memory_mib } = size.ok_or(GuestError::NotRunning)?;
+        self.blocking(move |driver| driver.grow(&vm.to_string(), vcpus, memory_mib)).await
+    }
+
     /// Returns a socket that is connected into a running guest.
     pub(crate) async fn tunnel(&self, vm: VmId, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
         self.blocking(move |driver| driver.tunnel(&vm.to_string(), end)).await
@@ -130,5 +141,6 @@ fn report_of(facts: GuestFacts) -> GuestReport {
     GuestReport {
         addresses: facts.addresses.into_iter().filter(is_useful).take(GUEST_ADDRESSES_MAX).collect(),
         cloud_init: facts.is_configured.map(|is_finished| CloudInitReport { is_finished, error }),
+        size: Some(GuestSize { vcpus: facts.vcpus, memory_mib: facts.memory_mib }),
     }
 }

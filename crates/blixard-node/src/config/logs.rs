@@ -22,11 +22,13 @@ pub struct LogsConfig {
     pub forward: Option<String>,
     /// File with the value of the `Authorization` header for Loki or OTLP.
     pub authorization_file: Option<PathBuf>,
+    /// Unit of systemd that runs the node. With one, the log also has what the journal says about the node.
+    pub unit: Option<String>,
 }
 
 impl Default for LogsConfig {
     fn default() -> Self {
-        Self { max_mib: 128, forward: None, authorization_file: None }
+        Self { max_mib: 128, forward: None, authorization_file: None, unit: None }
     }
 }
 

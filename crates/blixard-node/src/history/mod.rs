@@ -18,6 +18,7 @@ use blixard_core::{UnixMs, VmId};
 use blixard_hypervisor::{Driver, ObservedVm, VmState};
 use blixard_runtime::{clock, tasks};
 use blixard_transport::Transport;
+use tokio::sync::watch;
 
 use kernel::HostTicks;
 use ring::{KEPT_S, STEP_S};
@@ -32,6 +33,7 @@ const SAMPLES_MAX: u32 = 360;
 #[derive(Debug, Clone)]
 pub(crate) struct History {
     folder: Arc<Path>,
+    recorded: watch::Sender<()>,
 }
 
 /// What the figures are measured on.
@@ -56,7 +58,12 @@ struct Counters {
 
 impl History {
     pub(crate) fn new(folder: &Path) -> Self {
-        Self { folder: folder.into() }
+        Self { folder: folder.into(), recorded: watch::Sender::new(()) }
+    }
+
+    /// Notifies when samples have been stored.
+    pub(crate) fn recorded(&self) -> watch::Receiver<()> {
+        self.recorded.subscribe()
     }
 
     /// Returns the figures of a vm over the last seconds, or without a vm those of the node.
@@ -80,6 +87,7 @@ impl History {
                 tracing::warn!(%error, "failed to store the figures of this node; its graphs will have a gap");
             }
             (earlier, is_failing) = (Some(counters), stored.is_err());
+            self.recorded.send_replace(());
             tokio::time::sleep(if is_first { FIRST_WAIT } else { until_next_step(clock::now()) }).await;
         }
     }

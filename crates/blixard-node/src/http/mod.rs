@@ -7,7 +7,6 @@
 
 mod metrics;
 mod process;
-mod slots;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,18 +21,15 @@ use http::StatusCode;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 
 use crate::config::HTTP_PORT_OFFSET;
+use crate::listener;
 use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::Raft;
 use blixard_runtime::metrics::{Counters, Metrics, PeerBytes};
 use blixard_transport::Transport;
-use slots::ClientSlots;
 
-/// Maximum number of connections served at once. Further ones wait in the kernel's queue.
-const CONNECTIONS_MAX: usize = 256;
 /// Maximum size of a request head: several times what a browser or a scraper sends. Request bodies are not read.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Time limit for sending a request, and for a connection that is idle between two requests.
@@ -75,15 +71,8 @@ pub(crate) async fn listen(bind: SocketAddr) -> anyhow::Result<TcpListener> {
         .port()
         .checked_add(HTTP_PORT_OFFSET)
         .context("the port is too high for the HTTP port, which is 1000 higher")?;
-    if bind.ip().is_unspecified() {
-        // An IPv6 socket also accepts IPv4, as the node's UDP sockets do together. On hosts without IPv6, the code
-        // below binds the configured address.
-        if let Ok(listener) = TcpListener::bind(SocketAddr::from(([0; 16], port))).await {
-            return Ok(listener);
-        }
-    }
     let address = SocketAddr::new(bind.ip(), port);
-    TcpListener::bind(address).await.with_context(|| format!("bind TCP {address}, the HTTP port of a node at {bind}"))
+    listener::bind(address).await.with_context(|| format!("bind TCP {address}, the HTTP port of a node at {bind}"))
 }
 
 /// Serves requests for as long as the node runs. Never returns.
@@ -100,41 +89,17 @@ pub(crate) async fn run(listener: Arc<TcpListener>, sources: Sources) {
     serve(listener, app).await;
 }
 
-/// Accepts connections and serves them. All of them end when this future is dropped: an idle one would hold the files
-/// and the port of a node that stops.
 async fn serve(listener: Arc<TcpListener>, app: axum::Router) {
-    let mut connections = JoinSet::new();
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let client_slots = ClientSlots::default();
-    loop {
-        // Forgets the connections that have ended.
-        while connections.try_join_next().is_some() {}
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let (stream, client_slot) = match listener.accept().await {
-            // Connections beyond the limit of one client are closed at once, so that it cannot block the others.
-            Ok((stream, address)) => match client_slots.take(address.ip()) {
-                Some(client_slot) => (stream, client_slot),
-                None => continue,
-            },
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept an HTTP connection");
-                // The process is probably out of file descriptors. Waits for connections to close.
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let app = app.clone();
-        connections.spawn(async move {
-            let serving = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEAD_TIMEOUT)
-                .max_buf_size(HEAD_BYTES_MAX)
-                .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
-            // Errors here are caused by the client: a broken connection, or data that is not HTTP.
-            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
-            drop((slot, client_slot));
-        });
-    }
+    let serve = |stream, _| {
+        let serving = hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_TIMEOUT)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app.clone()));
+        // Errors here are caused by the client: a broken connection, or data that is not HTTP.
+        async { drop(tokio::time::timeout(CONNECTION_TIMEOUT, serving).await) }
+    };
+    listener::accept(&listener, serve).await;
 }
 
 async fn bootstrap(State(sources): State<Sources>) -> Response {

@@ -4,6 +4,7 @@
 //! node/            lines of this process, from `capture.rs`
 //! guests/          lines of consoles, from `consoles.rs`; apart, so that guests cannot displace the node's lines
 //! consoles.json    how far each console has been read
+//! journal          cursor of the last entry of journald that was read, from `journal.rs`
 //! forwarded        number of the last line that a collector has got, from `forward.rs`
 //! ```
 //!
@@ -14,6 +15,7 @@ mod capture;
 mod consoles;
 mod formats;
 mod forward;
+mod journal;
 mod search;
 mod segments;
 #[cfg(test)]

@@ -25,6 +25,7 @@ use crate::api::join;
 use crate::api::server::{ApiServices, Server};
 use crate::catalogs::{CatalogServices, Catalogs};
 use crate::config::NodeConfig;
+use crate::dashboard::Dashboard;
 use crate::history::{History, Measured};
 use crate::http;
 use crate::lazy::LazyDisks;
@@ -39,6 +40,8 @@ use blixard_transport::Protocol;
 const LAZY_DIR: &str = "lazy";
 /// Folder for the figures of the last two days.
 const HISTORY_DIR: &str = "history";
+/// File with the certificate of the dashboard and its key.
+const CERTIFICATE_FILE: &str = "dashboard.pem";
 /// File with the operators' settings of transfers.
 const TRANSFERS_FILE: &str = "transfers.json";
 /// File with the list of files and folders that this node shares.
@@ -60,6 +63,7 @@ pub(super) struct Services {
     history: History,
     pub(super) logs: Logs,
     notifier: Notifier,
+    dashboard: Option<Dashboard>,
     server: Server,
     pub(super) signals: Signals,
 }
@@ -94,6 +98,7 @@ impl Services {
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
         let (signals, history) = (Signals::new(), History::new(&data.join(HISTORY_DIR)));
         let notifier = Notifier::new(config.id, raft.clone());
+        let dashboard = Dashboard::open(&config.ui, &data.join(CERTIFICATE_FILE), config.id).await?;
         let server = Server::new(ApiServices {
             me: config.id,
             raft,
@@ -108,6 +113,7 @@ impl Services {
             history: history.clone(),
             logs: logs.clone(),
             notifier: notifier.clone(),
+            dashboard: dashboard.clone(),
             host_checks: host_checks(&config)?,
             departure: signals.departure.clone(),
         });
@@ -124,6 +130,7 @@ impl Services {
             history,
             logs,
             notifier,
+            dashboard,
             server,
             signals,
         })
@@ -140,6 +147,9 @@ impl Services {
         }
         if self.config.logs.forward.is_some() {
             tasks.keep("forward", self, |s| s.logs.forward(s.config.id, s.config.logs.clone()));
+        }
+        if let Some(unit) = &self.config.logs.unit {
+            tasks.keep("journal", &(self.logs.clone(), unit.clone()), |(logs, unit)| logs.follow_journal(unit));
         }
         tasks.keep("access", self, |s| {
             keep_access(s.core.raft, s.core.transport, s.data, s.signals.contact.subscribe())
@@ -168,6 +178,10 @@ impl Services {
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
+        if let Some(dashboard) = &self.dashboard {
+            let state = (dashboard.clone(), self.server.local(), self.config.id);
+            tasks.keep("dashboard", &state, |(dashboard, api, node)| dashboard.run(api, node));
+        }
         tasks.keep("notify", self, |s| s.notifier.run());
         tasks.keep("disk", self, |s| watch_disk(s.config.id, s.core.raft, s.data.path().to_owned()));
         tasks.keep("consoles", self, |s| s.logs.follow_consoles(s.config.id, s.core.raft, s.driver));

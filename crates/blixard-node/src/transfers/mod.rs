@@ -433,6 +433,11 @@ impl Transfers {
         self.shared.settings_file.change(change, act).await
     }
 
+    /// Notifies when the settings change.
+    pub(crate) fn watch_settings(&self) -> watch::Receiver<TransferSettings> {
+        self.shared.settings_file.watch()
+    }
+
     /// Returns the settings that operators have made.
     pub(crate) fn settings(&self) -> TransferSettings {
         self.shared.settings_file.read()

@@ -5,6 +5,7 @@ mod audit;
 mod bench;
 mod cache;
 mod catalogs;
+mod changes;
 mod consensus;
 mod discovery;
 mod documents;

@@ -31,6 +31,8 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/doctor", Operator),
     ("GET", "/v1/history", Viewer),
     ("GET", "/v1/logs", Operator),
+    ("GET", "/v1/changes", Viewer),
+    ("POST", "/v1/dashboard/links", Viewer),
     ("GET", "/v1/relayed", Viewer),
     ("GET", "/v1/events", Viewer),
     ("GET", "/v1/events/watch", Viewer),

@@ -97,7 +97,7 @@ impl Drop for ShutdownOnDrop {
     }
 }
 
-/// The certificate of a relay. It is read again every day.
+/// The certificate of a server. It is read again every day.
 #[derive(Debug, Clone)]
 pub struct Certificate(Arc<rustls::ServerConfig>);
 
@@ -114,6 +114,11 @@ impl Certificate {
         let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = config.context("choose versions of TLS")?.with_no_client_auth().with_cert_resolver(resolver);
         Ok(Self(Arc::new(config)))
+    }
+
+    /// Returns the settings of a TLS server with this certificate.
+    pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
+        self.0.clone()
     }
 
     /// Starts a server that tells endpoints their public address over QUIC. It runs until it is dropped.

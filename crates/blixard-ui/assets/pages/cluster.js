@@ -92,7 +92,7 @@ export function nodePage(signal, name) {
         facts({
           State: badge(node.state),
           Role: node.role,
-          "Last contact": node.last_contact_ms === null ? null : `${duration(node.last_contact_ms)} ago`,
+          "Last contact": node.state === "unreachable" && node.last_contact_ms ? `${duration(node.last_contact_ms)} ago` : null,
           Version: node.version,
           Labels: tags(labels(node.labels)),
           Addresses: joined(node.addresses),
@@ -105,7 +105,7 @@ export function nodePage(signal, name) {
         facts(Object.fromEntries(RESOURCES.map((kind) => [kind[0], usage(node, kind)]))),
       ),
     ),
-    history(),
+    history(id),
     card(
       "VMs",
       loaded(state.vms, (vms) => list(vms.filter((vm) => vm.node === id))),

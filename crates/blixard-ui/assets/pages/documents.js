@@ -4,11 +4,8 @@ import { command, confirmButton, field, notify, openForm, textField } from "../a
 import { call, path, send } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, quote, sentence } from "../format.js";
-import { resource, stream } from "../state.js";
+import { changesOf, resource, stream } from "../state.js";
 import { card, header, loaded, moment, nodeLink, table } from "../widgets.js";
-
-/** The list of documents has no stream, and is loaded at this interval. */
-const EVERY_MS = 10_000;
 
 const valuePath = (name, key) => path`/v1/documents/${name}/value?key=${key}`;
 
@@ -22,7 +19,7 @@ function openCreateForm() {
 }
 
 export function documentsPage(signal) {
-  const documents = resource("/v1/documents", signal, { everyMs: () => EVERY_MS });
+  const documents = resource("/v1/documents", signal, { follows: changesOf("documents") });
   const origin = ({ origin }) => (origin ? `another cluster${origin.write ? "" : ", read-only"}` : "this cluster");
   const list = table({
     name: "documents",

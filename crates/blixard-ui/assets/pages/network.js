@@ -4,11 +4,9 @@ import { command, flag } from "../actions.js";
 import { get, path } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, rate, roundTrip } from "../format.js";
-import { nodes, redraw, resource } from "../state.js";
+import { changesOf, nodes, redraw, resource, state } from "../state.js";
 import { card, header, loaded, nodeLink, table } from "../widgets.js";
 
-/** Paths have no stream, and are loaded at this interval. */
-const EVERY_MS = 5000;
 /** Most nodes whose paths are shown together. Of a larger cluster, the map shows those of one node. */
 const MESH_NODES_MAX = 8;
 /** Most lines that have their round trip written on them. */
@@ -96,11 +94,9 @@ function map(rows, selected, select) {
 
 export function networkPage(signal) {
   let [selected, paths, controller] = [null, null, null];
+  const reachable = () => nodes().flatMap((node) => (node.state === "unreachable" ? [] : node.id));
   async function load() {
-    const members = nodes().length ? nodes() : (await get("/v1/cluster?stale=true")).nodes;
-    const reachable = members.filter((node) => node.state !== "unreachable").map((node) => node.id);
-    if (members.length > MESH_NODES_MAX) selected ??= reachable[0];
-    const asked = selected === null ? reachable : [selected];
+    const asked = selected === null ? reachable() : [selected];
     const peersOf = async (from) => (await get(path`/v1/peers?node=${from}`)).map((peer) => ({ from, ...peer }));
     const answers = await Promise.allSettled(asked.map(peersOf));
     if (answers.length > 0 && answers.every(({ reason }) => reason)) throw answers[0].reason;
@@ -108,8 +104,10 @@ export function networkPage(signal) {
   }
   function select(node) {
     controller?.abort();
-    [selected, controller] = [node, new AbortController()];
-    paths = resource(load, AbortSignal.any([signal, controller.signal]), { on: /^node /, everyMs: () => EVERY_MS });
+    selected = node ?? (nodes().length > MESH_NODES_MAX ? reachable()[0] : null);
+    controller = new AbortController();
+    const follows = changesOf("paths", selected);
+    paths = resource(load, AbortSignal.any([signal, controller.signal]), { on: /^node /, follows });
     redraw();
   }
   const speed = (title, field) => [title, (row) => row[field], (row) => h("span.whole", rate(row[field]))];
@@ -131,10 +129,12 @@ export function networkPage(signal) {
       speed("Received", "received_bytes_per_s"),
     ],
   });
-  select(null);
-  return () => [
-    header("Network", command("peer", "list", flag("--node", selected))),
-    card(null, h("p.hint", "Select a node to see only its paths."), map(paths.value ?? [], selected, select)),
-    card(selected === null ? "Paths" : `Paths of node ${selected}`, loaded(paths, list)),
-  ];
+  function content() {
+    if (!paths) select(null);
+    return [
+      card(null, h("p.hint", "Select a node to see only its paths."), map(paths.value ?? [], selected, select)),
+      card(selected === null ? "Paths" : `Paths of node ${selected}`, loaded(paths, list)),
+    ];
+  }
+  return () => [header("Network", command("peer", "list", flag("--node", selected))), loaded(state.cluster, content)];
 }

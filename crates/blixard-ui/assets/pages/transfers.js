@@ -4,13 +4,9 @@ import { actionButton, choice, command, field, flag, openForm } from "../actions
 import { call, get, path } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, bytes, count, duration, rate, sum } from "../format.js";
-import { nodes, resource } from "../state.js";
+import { changesOf, nodes, resource } from "../state.js";
 import { badge, card, header, joined, loaded, meter, nodeLink, table } from "../widgets.js";
 
-/** Progress has no stream. It is loaded at these intervals while a transfer runs, and otherwise. */
-const [BUSY_MS, IDLE_MS] = [1000, 5000];
-/** Limits have no events, and are loaded at this interval. */
-const LIMITS_MS = 15_000;
 const REASONS = {
   guest: "a guest reads it",
   vm: "a VM waits",
@@ -90,9 +86,8 @@ async function loadLimits() {
 }
 
 export function transfersPage(signal) {
-  const everyMs = (reports = []) => (queued(reports).some(({ state }) => state === "running") ? BUSY_MS : IDLE_MS);
-  const reports = resource("/v1/transfers", signal, { on: /^(image |vm placed)/, everyMs });
-  const limits = resource(loadLimits, signal, { on: /^node /, everyMs: () => LIMITS_MS });
+  const reports = resource("/v1/transfers", signal, { follows: changesOf("transfers") });
+  const limits = resource(loadLimits, signal, { on: /^node /, follows: changesOf("limits") });
   const list = table({
     name: "transfers",
     key: (row) => `${row.node} ${row.image_id}`,

@@ -60,7 +60,7 @@ function detailsTab(signal, name) {
           "Placement",
           loaded(placement, ({ verdicts }) => h("ul.events", verdicts.map(verdict))),
         )
-      : history(),
+      : history(vm.node),
     card(
       "Latest events",
       latestEvents(

@@ -17,7 +17,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use crate::failure::OutputClosed;
-pub(super) use units::{age, bytes, mebibytes, now, span, system_time, unix_ms};
+pub(super) use units::{age, bytes, mebibytes, now, span, unix_ms};
 
 /// Space between two columns.
 const GAP: &str = "  ";

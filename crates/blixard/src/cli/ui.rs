@@ -1,12 +1,15 @@
-//! `blixard ui`: serves the web dashboard to a browser on this host.
+//! `blixard ui`: serves the web dashboard to a browser on this host, or prints a link to the one that a node serves.
 
 use std::io::Write;
 use std::net::SocketAddr;
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::Context;
 use blixard_api::Client;
-use blixard_ui::Dashboard;
+use blixard_api::user::UserState;
+use blixard_core::NodeId;
+use blixard_ui::{Dashboard, Logins};
 use clap::Args;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
@@ -26,11 +29,27 @@ pub(super) struct Ui {
     /// Only print the link, and do not open a browser.
     #[arg(long)]
     no_open: bool,
+    /// Print a link to the dashboard that this node serves with its setting ui.listen, and end.
+    #[arg(long, value_name = "ID", conflicts_with = "listen")]
+    node: Option<NodeId>,
 }
 
 /// Runs `blixard ui`.
 pub(super) async fn run(node: NodeAddress, ui: Ui) -> anyhow::Result<()> {
-    node.ask(async |client| until_interrupted(serve(client, &ui, node.typed_flags())).await).await
+    match ui.node {
+        Some(id) => node.ask(async |client| print_link(client, id).await).await,
+        None => node.ask(async |client| until_interrupted(serve(client, &ui, node.typed_flags())).await).await,
+    }
+}
+
+async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
+    let view = client.dashboard_link(node).await?;
+    if let Some(fingerprint) = &view.fingerprint {
+        let fingerprint = output::clean(fingerprint);
+        output::note(&format!("Browsers warn of the node's certificate. Accept it if its SHA-256 is\n  {fingerprint}"));
+    }
+    output::note(&format!("For {} minutes, this link logs in one browser with your rights:", view.valid_s / 60));
+    output::print(format!("{}\n", output::clean(&view.link)).as_bytes())
 }
 
 async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<()> {
@@ -40,9 +59,10 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
         Failure::new(Exit::Failure, format!("listen on {}: {error}", ui.listen))
             .next_step("choose another port with --listen")
     })?;
-    let dashboard = Dashboard::new(client, listener.local_addr().context("read the port")?, flags)?;
-    let mut links = dashboard.link();
-    let link = links.borrow_and_update().clone();
+    let (address, logins) = (listener.local_addr().context("read the port")?, Logins::default());
+    let user = UserState::locate()?.client_key()?.id();
+    let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
+    let (dashboard, link) = (Dashboard::of_client(client, logins.clone(), address.port(), flags), new_link()?);
     output::note("The dashboard acts with your rights until Ctrl-C. This link logs in one browser:");
     output::print(format!("{link}\n").as_bytes())?;
     let has_display =
@@ -55,15 +75,15 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
     loop {
         tokio::select! {
             accepted = listener.accept() => {
-                let (stream, _) = accepted.context("accept a connection")?;
+                let (stream, from) = accepted.context("accept a connection")?;
                 // Without the option, keystrokes of a console are only slower.
                 let _ = stream.set_nodelay(true);
-                tokio::spawn(dashboard.clone().serve(stream));
+                tokio::spawn(dashboard.clone().serve(stream, from.ip()));
             }
-            Ok(()) = links.changed() => {
+            () = logins.used() => {
                 drop(redirect.take());
                 // Standard output has only the first link, so that a program may stop reading after it.
-                output::note(&format!("A browser has logged in. Link for another one: {}", *links.borrow_and_update()));
+                output::note(&format!("A browser has logged in. Link for another one: {}", new_link()?));
             }
         }
     }

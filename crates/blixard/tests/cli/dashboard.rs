@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crate::program::dashboard::{Answer, Browser, Dashboard, ENTER, request};
-use crate::test_node::{Node, TestEnv, eventually, free_address};
+use crate::test_node::{Node, TestEnv, eventually};
 
 /// Text that changes the page if it is read as markup, and breaks a command that does not quote it.
 const MARKUP: &str = "<b>it's $HOME</b>";
@@ -109,17 +109,6 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
     assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{page:?}");
 }
 
-/// Starts another node of the cluster, and waits until it is ready.
-fn join(env: &TestEnv, first: &Node, id: &str) -> Node {
-    let (address, data_dir) = (free_address(), format!("data-{id}"));
-    let mut command = env.command(&["node", "--id", id, "--bind", &address, "--data-dir", &data_dir]);
-    command.args(["--peers", &first.address, "--hypervisor", "fake", "--label", "site=office"]);
-    let child = command.stderr(std::fs::File::create(env.path(&format!("{data_dir}.log"))).unwrap()).spawn().unwrap();
-    let node = Node { child, address, registry: env.path(&data_dir).join(format!("node-{id}-registry.json")) };
-    eventually("the node", || (env.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(()));
-    node
-}
-
 /// Opens a section of the dashboard.
 fn go(browser: &Browser, section: &str) {
     browser.press(&format!(".side a[href='#/{section}']"));
@@ -143,10 +132,10 @@ fn a_browser_walks_through_all_pages() {
     let env = TestEnv::new();
     let first = env.node();
     let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open", "--addr", &first.address]));
-    let browser = Browser::open(&dashboard);
+    let browser = Browser::open(&dashboard.link);
     assert_eq!(browser.evaluate("location.hash + document.cookie").unwrap(), "#/", "scripts see no secret there");
     browser.sees(".banner", "Node 1 leads");
-    let _second = join(&env, &first, "2");
+    let _second = env.join(&first, "2");
     browser.sees("table", "site=office");
     let run = |arguments: &[&str]| env.run(&[arguments, &["--addr", &first.address]].concat()).ends_with(0);
 
@@ -199,7 +188,7 @@ fn a_browser_walks_through_all_pages() {
     assert_eq!(browser.errors(), [""; 0]);
 
     if std::env::var_os("BLIXARD_BLESS").is_some() {
-        let _third = join(&env, &first, "3");
+        let _third = env.join(&first, "3");
         run(&["vm", "create", "web", "--image", "debian", "--count", "3", "--memory", "1G", "--disk", "8G"]);
         go(&browser, "nodes");
         browser.sees(".banner.good", "leads");

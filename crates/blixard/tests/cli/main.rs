@@ -12,6 +12,8 @@ mod first_boot;
 mod first_steps;
 mod flags;
 mod images;
+mod journal;
+mod node_dashboard;
 mod nodes;
 mod output;
 #[path = "../program/mod.rs"]

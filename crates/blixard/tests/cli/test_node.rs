@@ -16,11 +16,17 @@ impl TestEnv {
 
     /// Does the same with this data directory. Each directory makes a cluster of its own.
     pub(crate) fn node_in(&self, data_dir: &str) -> Node {
+        self.node_with(data_dir, &[])
+    }
+
+    /// Does the same with these environment variables.
+    pub(crate) fn node_with(&self, data_dir: &str, variables: &[(&str, &str)]) -> Node {
         let address = free_address();
         let log_name = format!("{data_dir}.log");
         let log = std::fs::File::create(self.path(&log_name)).unwrap();
         let arguments = ["node", "--id", "1", "--bind", &address, "--data-dir", data_dir, "--hypervisor", "fake"];
-        let child = self.command(&arguments).args(["--label", "zone=here"]).stderr(log).spawn().unwrap();
+        let mut command = self.command(&arguments);
+        let child = command.args(["--label", "zone=here"]).envs(variables.iter().copied()).stderr(log).spawn().unwrap();
         let node = Node { child, address, registry: self.path(data_dir).join("node-1-registry.json") };
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -33,6 +39,18 @@ impl TestEnv {
             assert!(Instant::now() < deadline, "the node does not answer: {asked:?}\n{}", log());
             rest_after(check_started);
         }
+    }
+
+    /// Starts another node of the cluster, and waits until it is ready.
+    pub(crate) fn join(&self, first: &Node, id: &str) -> Node {
+        let (address, data_dir) = (free_address(), format!("data-{id}"));
+        let mut command = self.command(&["node", "--id", id, "--bind", &address, "--data-dir", &data_dir]);
+        command.args(["--peers", &first.address, "--hypervisor", "fake", "--label", "site=office"]);
+        let child =
+            command.stderr(std::fs::File::create(self.path(&format!("{data_dir}.log"))).unwrap()).spawn().unwrap();
+        let node = Node { child, address, registry: self.path(&data_dir).join(format!("node-{id}-registry.json")) };
+        eventually("the node", || (self.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(()));
+        node
     }
 
     /// Runs a shell script in the test's folder, and asserts that it succeeds.

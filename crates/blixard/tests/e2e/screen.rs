@@ -26,7 +26,7 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
     cluster.run(1, &["image", "import", "painter.raw"]).ends_with(0);
     cluster.run(1, &["vm", "create", "desktop", "--image", "painter", "--memory", "64M", "--screen"]).ends_with(0);
     let dashboard = Dashboard::start(&mut cluster.env.command(&["ui", "--no-open", "--addr", cluster.address(1)]));
-    let browser = Browser::open(&dashboard);
+    let browser = Browser::open(&dashboard.link);
     browser.evaluate("location.hash = '#/vms/desktop/screen'").unwrap();
     let shows = |colour: &str, channels: [bool; 3]| {
         browser.until(colour, || {

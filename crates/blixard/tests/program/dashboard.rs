@@ -1,53 +1,21 @@
-//! The server of the dashboard, and a headless Chromium that is controlled through WebDriver.
+//! The server of the dashboard, and a browser that uses its pages.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::os::unix::process::CommandExt;
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+pub(crate) use blixard_lab::browser::Answer;
+use blixard_lab::browser::{self, Chromium};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-use super::{TIMEOUT, eventually, free_port, rest_after};
+use super::{TIMEOUT, free_port, rest_after};
 
-/// Time limit for one HTTP request. It is longer than the limits of WebDriver itself, whose errors say more.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// The key Enter in WebDriver.
 pub(crate) const ENTER: char = '\u{e007}';
 
-/// Answer of an HTTP server.
-#[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: u16,
-    head: String,
-    pub(crate) body: String,
-}
-
-impl Answer {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
-        headers.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
-    }
-}
-
-/// Sends a request with exactly these headers. Reads the body only if the answer states its length.
+/// Sends a request with exactly these headers.
 pub(crate) fn request(address: &str, line: &str, headers: &[&str], body: &str) -> Answer {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT)).unwrap();
-    let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
-    let request = format!("{line} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(request.as_bytes()).unwrap();
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
-    while !head.ends_with("\r\n\r\n") {
-        assert_ne!(stream.read_line(&mut head).unwrap(), 0, "{line}: {head}");
-    }
-    let mut answer = Answer { status: head.split(' ').nth(1).unwrap().parse().unwrap(), head, body: String::new() };
-    let length = answer.header("content-length").map_or(0, |length| length.parse().unwrap());
-    stream.take(length).read_to_string(&mut answer.body).unwrap();
-    answer
+    browser::request(browser::connect(address).unwrap(), line, headers, body).unwrap()
 }
 
 /// Running `blixard ui`, killed when this value is dropped.
@@ -78,62 +46,26 @@ impl Drop for Dashboard {
     }
 }
 
-/// Chromium with one tab, killed when this value is dropped. Elements are named by CSS selectors.
-pub(crate) struct Browser {
-    driver: Child,
-    address: String,
-    /// Path of the WebDriver session.
-    session: String,
-    home: TempDir,
-}
+/// Browser with a page of the dashboard. Elements are named by CSS selectors.
+pub(crate) struct Browser(pub(crate) Chromium);
 
 impl Browser {
     /// Starts the browser, and logs in.
-    pub(crate) fn open(dashboard: &Dashboard) -> Self {
-        let (home, port) = (tempfile::tempdir().unwrap(), free_port("127.0.0.1") + 1000);
-        let mut driver = Command::new("chromedriver");
-        driver.arg(format!("--port={port}")).env("HOME", home.path()).env("TMPDIR", home.path()).process_group(0);
-        driver.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let driver = driver.spawn().expect("chromedriver is installed: see `cargo xtask setup`");
-        let mut browser = Self { driver, address: format!("127.0.0.1:{port}"), session: "/session".to_owned(), home };
-        eventually("chromedriver", || TcpStream::connect(&browser.address).ok());
-        let arguments = [
-            "--headless",
-            "--window-size=1280,920",
-            "--remote-debugging-pipe",
-            &format!("--user-data-dir={}", browser.home.path().join("profile").display()),
-            // Tests run as root, and in containers without a graphics card and with little shared memory.
-            "--no-sandbox",
-            "--disable-gpu",
-            "--disable-dev-shm-usage",
-            // The browser reaches no other host.
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-            "--no-proxy-server",
-            "--disable-background-networking",
-            "--disable-component-update",
-            "--disable-features=MediaRouter,DnsOverHttps",
-        ];
-        let options =
-            json!({ "goog:chromeOptions": { "args": arguments }, "goog:loggingPrefs": { "browser": "SEVERE" } });
-        let session = browser.send("POST", "", &json!({ "capabilities": { "alwaysMatch": options } })).unwrap();
-        browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
-        browser.send("POST", "/url", &json!({ "url": dashboard.link })).unwrap();
+    pub(crate) fn open(link: &str) -> Self {
+        let browser = Self(Chromium::start(free_port("127.0.0.1") + 1000).unwrap());
+        browser.0.open(link).unwrap();
         browser.sees(".connection", "live");
         browser
     }
 
     /// Sends a command of the session. Returns its value, or the message of its error.
     fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        let host = format!("Host: {}", self.address);
-        let answer = request(&self.address, &format!("{method} {}{path}", self.session), &[&host], &body);
-        let value = serde_json::from_str::<Value>(&answer.body).unwrap()["value"].take();
-        if answer.status == 200 { Ok(value) } else { Err(value["message"].to_string()) }
+        self.0.send(method, path, body).map_err(|error| format!("{error:#}"))
     }
 
     /// Returns the value of a JavaScript expression.
     pub(crate) fn evaluate(&self, expression: &str) -> Result<Value, String> {
-        self.send("POST", "/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
+        self.0.evaluate(expression).map_err(|error| format!("{error:#}"))
     }
 
     /// Repeats an attempt until it succeeds. A failure shows the page and its errors.
@@ -206,13 +138,5 @@ impl Browser {
     pub(crate) fn screenshot(&self) -> Vec<u8> {
         let text = self.send("GET", "/screenshot", &Value::Null).unwrap();
         data_encoding::BASE64.decode(text.as_str().unwrap().as_bytes()).unwrap()
-    }
-}
-
-impl Drop for Browser {
-    fn drop(&mut self) {
-        // The driver's process group contains the browser. The driver may have ended already.
-        let _ = killpg(Pid::from_raw(i32::try_from(self.driver.id()).unwrap()), Signal::SIGKILL);
-        let _ = self.driver.wait();
     }
 }

@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use blixard_api::headers::TUNNEL_UPGRADE;
-use blixard_api::{Fault, FaultKind, LogIn, LoginView, ssh};
+use blixard_api::{AdjustedView, Fault, FaultKind, LogIn, LoginView, ssh};
 use blixard_core::{VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use http::{StatusCode, header};
@@ -68,9 +68,10 @@ async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> 
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
-pub(super) async fn adjust(State(server): State<Server>, ById(vm): ById<VmId>) -> Result<Json<()>, Fault> {
+pub(super) async fn adjust(State(server): State<Server>, ById(vm): ById<VmId>) -> Result<Json<AdjustedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    server.inner.agent.adjust(vm).await.map(Json).map_err(|error| fault(&server, vm, error))
+    server.inner.agent.adjust(vm).await.map_err(|error| fault(&server, vm, error))?;
+    Ok(Json(AdjustedView { not_resized: server.inner.agent.grow(vm).await.err().map(|error| error.to_string()) }))
 }
 
 fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {

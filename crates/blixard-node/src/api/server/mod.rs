@@ -5,6 +5,7 @@ mod audit_queue;
 mod body;
 mod cache;
 mod catalogs;
+mod changes;
 mod clients;
 mod clocks;
 mod cluster;
@@ -55,6 +56,7 @@ use tracing::{Instrument, info_span};
 
 use crate::agent::Agent;
 use crate::catalogs::Catalogs;
+use crate::dashboard::Dashboard;
 use crate::documents::Documents;
 use crate::history::History;
 use crate::logs::Logs;
@@ -63,7 +65,7 @@ use crate::shares::Shares;
 use crate::transfers::Transfers;
 use audit_queue::AuditQueue;
 use blixard_api::headers::REQUEST_HEADER;
-use blixard_api::{Fault, FaultKind};
+use blixard_api::{Fault, FaultKind, LocalApi};
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
@@ -115,6 +117,7 @@ pub(crate) struct ApiServices {
     pub(crate) history: History,
     pub(crate) logs: Logs,
     pub(crate) notifier: Notifier,
+    pub(crate) dashboard: Option<Dashboard>,
     pub(crate) host_checks: HostChecks,
     pub(crate) departure: Departure,
 }
@@ -148,6 +151,11 @@ impl Server {
     pub(crate) fn handler(&self) -> Handler {
         let (app, requests) = (self.routes(), Requests::new(REQUESTS_A_CLIENT_MAX));
         blixard_transport::handler(move |connection| transport_http::serve(requests.clone(), connection, app.clone()))
+    }
+
+    /// Returns the control API for callers in this process.
+    pub(crate) fn local(&self) -> LocalApi {
+        LocalApi::new(self.routes(), self.inner.transport.access().clone())
     }
 
     /// Returns the handler of requests between members.

@@ -1,13 +1,13 @@
-//! Requests for what this node has recorded: figures and log lines.
+//! Requests for this node's figures, log lines and dashboard.
 
 use anyhow::Context;
 use axum::extract::State;
-use blixard_api::{Fault, HistoryView, LogPage, LogSearch};
+use blixard_api::{DashboardLinkView, Fault, FaultKind, HistoryView, LogPage, LogSearch};
 use blixard_core::VmId;
 use serde::Deserialize;
 
 use super::forward::ById;
-use super::{Json, Query, Server};
+use super::{Json, Query, RequestContext, Server};
 use crate::logs::Filter;
 
 /// Selects the time that figures cover.
@@ -41,4 +41,16 @@ pub(super) async fn log(State(server): State<Server>, Query(search): Query<LogSe
     let vm = search.vm.as_ref().and_then(|name| server.inner.raft.read(|state| state.vm_named(name).map(|vm| vm.id)));
     let page = server.inner.logs.page(server.inner.me, Filter { search, vm }).await;
     Ok(Json(page.context("read the stored log")?))
+}
+
+pub(super) async fn dashboard_link(
+    State(server): State<Server>,
+    context: RequestContext,
+) -> Result<Json<DashboardLinkView>, Fault> {
+    let Some(dashboard) = &server.inner.dashboard else {
+        let me = server.inner.me;
+        let text = format!("node {me} serves no dashboard: set ui.listen there, or run `blixard ui` without --node");
+        return Err(Fault::new(FaultKind::Conflict, text));
+    };
+    Ok(Json(dashboard.link(context.caller.0, &server.inner.transport.address().addresses)?))
 }

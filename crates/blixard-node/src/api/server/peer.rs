@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::extract::{Inputs, reader};
 use super::handler::BoxedHandler;
-use super::{Json, Path, Query, Server, cache, queue, recovery, routes, shares};
+use super::{Json, Path, Query, Server, cache, changes, queue, recovery, routes, shares};
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
@@ -55,6 +55,7 @@ fn table() -> impl Iterator<Item = Route> {
         route(Some(Viewer), GET, "/shares", async |State(server): State<Server>| {
             Json(shares::local_view(&server).await)
         }),
+        route(Some(Viewer), GET, "/changes", changes::watch_here),
         route(None, GET, "/clock", async |State(_): State<Server>| Json(clock::now())),
         route(Some(Viewer), GET, "/cache", async |State(server): State<Server>| Json(cache::local_view(&server).await)),
     ];

@@ -21,7 +21,7 @@ use super::view::STATUS_TIMEOUT;
 use super::{Server, guests};
 use crate::api::relay::{carry, relay};
 use blixard_api::headers::CLIENT_HEADER;
-use blixard_api::{Fault, FaultKind, LiveView};
+use blixard_api::{Fault, FaultKind, Followed, LiveView};
 use blixard_consensus::GroupView;
 use blixard_transport::http as wire;
 use blixard_transport::{Connection, Protocol, Transport};
@@ -227,6 +227,16 @@ pub(super) async fn clock(server: &Server, peer: EndpointId) -> Result<UnixMs, F
 /// Fetches the live state of a vm from its node.
 pub(super) async fn live(server: &Server, peer: EndpointId, vm: VmId, image: ImageId) -> Result<LiveView, Fault> {
     get(server, peer, &format!("/vms/{vm}/live?image={image}")).await
+}
+
+/// Opens the notices of a node's own changes.
+pub(super) async fn changes(
+    server: &Server,
+    peer: EndpointId,
+    client: EndpointId,
+    of: Followed,
+) -> Result<http::Response<Incoming>, Fault> {
+    send(server, peer, with_client(get_request(&format!("/changes?of={}", of.word()))?, client)?).await
 }
 
 /// Opens one part of an image on a node that holds it.

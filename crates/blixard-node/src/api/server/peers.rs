@@ -10,8 +10,12 @@ use blixard_api::PeerView;
 use blixard_blobs::SCORE_MAX;
 use blixard_transport::PathKind;
 
-/// Returns all other members, as this node sees them.
 pub(super) async fn list(State(server): State<Server>) -> Json<Vec<PeerView>> {
+    Json(views(&server))
+}
+
+/// Returns all other members, as this node sees them.
+pub(super) fn views(server: &Server) -> Vec<PeerView> {
     let (peer_scores, traffic) = (server.inner.images.peer_scores(), server.inner.transport.traffic());
     let now = Instant::now();
     let me = server.inner.me;
@@ -47,6 +51,6 @@ pub(super) async fn list(State(server): State<Server>) -> Json<Vec<PeerView>> {
                 received_bytes: with.map_or(0, |with| with.received_bytes),
             }
         });
-        Json(peers.collect())
+        peers.collect()
     })
 }

@@ -26,17 +26,17 @@ use super::forward::{self, Forwarding};
 use super::handler::BoxedHandler;
 use super::openapi::{Answer, Document, bytes, json, lines, stream};
 use super::{
-    Server, audit, cache, catalogs, clients, cluster, compare, console, doctor, documents, events, guests, images,
-    leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach, recovery, relays, shares,
-    tokens, vms,
+    Server, audit, cache, catalogs, changes, clients, cluster, compare, console, doctor, documents, events, guests,
+    images, leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach, recovery, relays,
+    shares, tokens, vms,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
-    AuditView, BlobView, CatalogView, ClientView, ClusterView, CollectedView, ComparedView, CreatedDocumentShare,
-    CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView, EventView, ExplainView, Fault, FaultKind,
-    HistoryView, ImageView, LevelView, LimitsView, LogPage, LoginView, NodeCacheView, NodeSharesView,
-    NodeTransfersView, PathsView, PeerView, PingView, PullView, RecipientView, RecoveryView, RelayedView, TokenView,
-    VerificationView, VmView,
+    AdjustedView, AuditView, BlobView, CatalogView, ChangeView, ClientView, ClusterView, CollectedView, ComparedView,
+    CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DocumentShareView, DocumentView, EntryView,
+    EventView, ExplainView, Fault, FaultKind, HistoryView, ImageView, LevelView, LimitsView, LogPage, LoginView,
+    NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView, RecipientView,
+    RecoveryView, RelayedView, TokenView, VerificationView, VmView,
 };
 use blixard_transport::http::Caller;
 
@@ -169,6 +169,16 @@ fn table() -> Vec<Route> {
         .about(Node, "/history"),
         route(Operator, Method::GET, "/v1/logs", monitoring::log, "Search a node's log.", json::<LogPage>)
             .about(Node, "/logs"),
+        route(Viewer, Method::GET, "/v1/changes", changes::watch, "Follow notices of changes.", lines::<ChangeView>),
+        route(
+            Viewer,
+            Method::POST,
+            "/v1/dashboard/links",
+            monitoring::dashboard_link,
+            "Create a link that logs in to a node's dashboard.",
+            json::<DashboardLinkView>,
+        )
+        .about(Node, "/dashboard/links"),
         route(
             Viewer,
             Method::GET,
@@ -539,7 +549,7 @@ fn table() -> Vec<Route> {
             "/v1/vms/{name}/adjust",
             guests::adjust,
             "Apply changes to the guest.",
-            json::<()>,
+            json::<AdjustedView>,
         )
         .about(Vm, "/vms/{id}/adjust"),
         route(Operator, Method::POST, "/v1/vms/{name}/login", guests::log_in, "Sign an ssh login.", json::<LoginView>),

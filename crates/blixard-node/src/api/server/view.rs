@@ -196,7 +196,9 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     let (options, mut view) = (state.options_of(vm), VmOptionsView::default());
     view.boot_mode = state.boot_mode(vm);
     view.screen = options.screen || view.boot_mode.cdrom;
-    view.size_until_restart = options.resize.filter(|resize| resize.from != resize.to).map(|resize| resize.from);
+    let reported = state.guests.get(&vm.id).and_then(|guest| guest.size);
+    view.size_until_restart =
+        options.resize.and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
     (view.labels, view.description) = (options.labels, options.description);
     view
 }

@@ -162,7 +162,7 @@ async fn export(mut merge: Merge<'_>, folder: &Path) -> anyhow::Result<()> {
 
 /// Formats a line. That of a guest has the vm's name in place of the level, so a guest cannot pass for its node.
 fn line_text(NodeLine { node, line, .. }: &NodeLine) -> String {
-    let mut text = format!("{}  node {node}  ", humantime::format_rfc3339_millis(output::system_time(line.at)));
+    let mut text = format!("{}  node {node}  ", humantime::format_rfc3339_millis(blixard_node::system_time(line.at)));
     let _ = match &line.guest {
         Some(vm) => write!(text, "vm {vm} | {}", plain_text(&line.message)),
         None => write!(text, "{:5}  {}", line.level.word(), line.message),

@@ -30,12 +30,6 @@ pub(in crate::cli) fn unix_ms(time: SystemTime) -> UnixMs {
     UnixMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Converts a time to one that RFC 3339 can show, which ends with the year 9999.
-pub(in crate::cli) fn system_time(time: UnixMs) -> SystemTime {
-    const LAST_MS: u64 = 253_402_300_799_000;
-    UNIX_EPOCH + Duration::from_millis(time.0.min(LAST_MS))
-}
-
 /// Formats the time since `then`. Returns `0s` for a time in the future, as the cluster's clock may be ahead of this
 /// host's.
 pub(in crate::cli) fn age(then: UnixMs) -> String {

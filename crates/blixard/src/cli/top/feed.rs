@@ -1,30 +1,28 @@
 //! Background tasks that keep the dashboard's data current.
 //!
-//! Each event makes the feed read the cluster's status at once. The loss of the majority causes no event, and neither
-//! do some changes of vms, so the feed also reads the status at an interval. It lists the vms only when the status
-//! shows a change. Transfers and graphs have no stream: they are read only while they are on the screen.
+//! The feed reads data when a node sends a notice that it has changed. It lists the vms only when the status shows a
+//! change, and follows transfers and graphs only while they are on the screen.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::{Client, ClientError, ClusterView, EventFilter, EventView, HistoryView, NodeTransfersView, VmView};
-use futures::StreamExt;
-use tokio::sync::{Notify, mpsc, watch};
+use blixard_api::{
+    ChangeView, Client, ClientError, ClusterView, EventFilter, EventView, Followed, HistoryView, NodeTransfersView,
+    VmView,
+};
+use blixard_core::NodeId;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::graphs::{Graphed, Subject};
 
-/// Interval at which the status is read without an event.
-const STATUS_INTERVAL: Duration = Duration::from_secs(3);
-/// Shortest pause between two reads of the status. A burst of events causes one read.
+/// Shortest and longest pause between two reads of the status. A burst of changes causes one read.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Time after which the user is told that a read is unanswered.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// Interval at which transfers are read. Nodes measure rates equally often.
-const TRANSFERS_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which the figures for graphs are read.
-const HISTORY_INTERVAL: Duration = Duration::from_secs(15);
 /// Time for which a focus must last before its data is read. Scrolling through a table causes no requests.
 const FOCUS_DELAY: Duration = Duration::from_millis(200);
 /// Shortest and longest wait before a retry.
@@ -70,9 +68,9 @@ impl Feed {
         let (send, updates) = mpsc::channel(UPDATES_MAX);
         let (switch, client) = watch::channel(client);
         let (focus, focused) = watch::channel(Focus::default());
-        let (changed, mut tasks) = (Arc::new(Notify::new()), JoinSet::new());
-        tasks.spawn(follow_status(switch, changed.clone(), send.clone()));
-        tasks.spawn(follow_events(client.clone(), changed, send.clone()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(follow_status(switch, send.clone()));
+        tasks.spawn(follow_events(client.clone(), send.clone()));
         tasks.spawn(follow_focus(client.clone(), focused, send));
         Self { updates, client, focus, _tasks: tasks }
     }
@@ -100,6 +98,44 @@ fn reason(error: ClientError) -> String {
     format!("{:#}", anyhow::Error::from(error))
 }
 
+/// Notices that some data has changed.
+struct Notices {
+    of: Followed,
+    node: Option<NodeId>,
+    stream: Option<BoxStream<'static, anyhow::Result<ChangeView>>>,
+    failures: u32,
+}
+
+impl Notices {
+    fn new(of: Followed, node: Option<NodeId>) -> Self {
+        Self { of, node, stream: None, failures: 0 }
+    }
+
+    /// Waits until the data has to be read: after notices, and after each failure to follow them.
+    async fn next(&mut self, client: &Client) {
+        if self.stream.is_none() {
+            if self.failures > 0 {
+                sleep(backoff(self.failures)).await;
+            }
+            let opened = tokio::time::timeout(SLOW_AFTER, client.watch_changes(self.of, self.node)).await;
+            self.stream = opened.ok().and_then(Result::ok);
+        }
+        let mut is_open = false;
+        if let Some(stream) = &mut self.stream {
+            is_open = matches!(stream.next().await, Some(Ok(_)));
+            // One read covers all notices that have arrived.
+            while is_open && let Some(notice) = stream.next().now_or_never() {
+                is_open = matches!(notice, Some(Ok(_)));
+            }
+        }
+        if is_open {
+            self.failures = 0;
+        } else {
+            (self.stream, self.failures) = (None, self.failures + 1);
+        }
+    }
+}
+
 /// Returns true if the list of vms may differ between the two. It depends on the log, and on the nodes that answer.
 fn vms_may_differ(before: &ClusterView, now: &ClusterView) -> bool {
     let states = |view: &ClusterView| view.nodes.iter().map(|node| node.state).collect::<Vec<_>>();
@@ -116,8 +152,8 @@ async fn read_status(
     Ok((cluster, if is_changed { Some(client.vms(true).await?) } else { None }))
 }
 
-async fn follow_status(switch: watch::Sender<Client>, changed: Arc<Notify>, send: mpsc::Sender<Update>) {
-    let (mut before, mut failures) = (None, 0);
+async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>) {
+    let (mut before, mut failures, mut notices) = (None, 0, Notices::new(Followed::Cluster, None));
     while !send.is_closed() {
         let (mut client, begun) = (switch.borrow().clone(), Instant::now());
         let answer = {
@@ -143,24 +179,29 @@ async fn follow_status(switch: watch::Sender<Client>, changed: Arc<Notify>, send
             }
         };
         // A slow answer lengthens the pause, so that a busy cluster is not read all the time.
-        let pause = begun.elapsed().clamp(PAUSE_MIN, STATUS_INTERVAL);
+        let pause = begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
         let _ = send.send(Update::Cluster(Box::new(cluster.clone()), vms)).await;
         let has_new_members = before.as_ref().is_some_and(|before| before.nodes.len() < cluster.nodes.len());
-        if cluster.leader.is_none() {
+        let has_leader = cluster.leader.is_some();
+        (before, failures) = (Some(cluster), 0);
+        if !has_leader {
             // This node may be the only one that is cut off.
             client.switch_node().await;
             switch.send_replace(client);
-        } else if has_new_members && let Ok(members) = client.with_members().await {
+            notices = Notices::new(Followed::Cluster, None);
+            sleep(PAUSE_MAX).await;
+            continue;
+        }
+        if has_new_members && let Ok(members) = client.with_members().await {
             switch.send_replace(members);
         }
-        (before, failures) = (Some(cluster), 0);
         sleep(pause).await;
-        let _ = tokio::time::timeout(STATUS_INTERVAL.saturating_sub(pause), changed.notified()).await;
+        notices.next(&client).await;
     }
 }
 
 /// Follows the events. Their numbers are the same on all nodes, so a new stream continues where the last one ended.
-async fn follow_events(mut clients: watch::Receiver<Client>, changed: Arc<Notify>, send: mpsc::Sender<Update>) {
+async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<Update>) {
     let (mut after, mut failures) = (0, 0);
     while !send.is_closed() {
         let client = clients.borrow_and_update().clone();
@@ -173,11 +214,8 @@ async fn follow_events(mut clients: watch::Receiver<Client>, changed: Arc<Notify
                     let events: Vec<EventView> = chunk.into_iter().map_while(Result::ok).collect();
                     let Some(last) = events.last() else { break };
                     (after, failures) = (last.number, 0);
-                    changed.notify_one();
                     let _ = send.send(Update::Events(Ok(events))).await;
                 }
-                // The node may be gone.
-                changed.notify_one();
             }
             Err(error) => drop(send.send(Update::Events(Err(reason(error)))).await),
         }
@@ -190,33 +228,40 @@ async fn follow_focus(clients: watch::Receiver<Client>, mut focus: watch::Receiv
     loop {
         let focused = focus.borrow_and_update().clone();
         tokio::select! {
-            () = poll(&clients, &focused, &send) => {}
+            () = follow(&clients, &focused, &send) => {}
             changed = focus.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// Reads the data of a focus at its interval, until the caller cancels it.
-async fn poll(clients: &watch::Receiver<Client>, focus: &Focus, send: &mpsc::Sender<Update>) {
+/// Reads the data of a focus after each change, until the caller cancels it.
+async fn follow(clients: &watch::Receiver<Client>, focus: &Focus, send: &mpsc::Sender<Update>) {
     let mut failures = 0;
+    let mut notices = match focus {
+        Focus::History(graphed) => Notices::new(Followed::Figures, graphed.node),
+        _ => Notices::new(Followed::Transfers, None),
+    };
     sleep(FOCUS_DELAY).await;
     loop {
         let client = clients.borrow().clone();
-        let (update, interval) = match focus {
+        let update = match focus {
             Focus::None => return std::future::pending().await,
-            Focus::Transfers => (Update::Transfers(client.transfers().await.map_err(reason)), TRANSFERS_INTERVAL),
+            Focus::Transfers => Update::Transfers(client.transfers().await.map_err(reason)),
             Focus::History(graphed) => {
                 let history = match &graphed.subject {
                     Subject::Node(node) => client.node_history(*node, graphed.span).await,
                     Subject::Vm(name) => client.vm_history(name, graphed.span).await,
                 };
-                (Update::History(graphed.clone(), history.map_err(reason)), HISTORY_INTERVAL)
+                Update::History(graphed.clone(), history.map_err(reason))
             }
         };
         let has_failed = matches!(update, Update::Transfers(Err(_)) | Update::History(_, Err(_)));
         failures = if has_failed { failures + 1 } else { 0 };
         let _ = send.send(update).await;
-        sleep(if failures == 0 { interval } else { backoff(failures) }).await;
+        sleep(if has_failed { backoff(failures) } else { PAUSE_MIN }).await;
+        if !has_failed {
+            notices.next(&client).await;
+        }
     }
 }
 

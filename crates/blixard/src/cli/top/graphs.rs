@@ -30,6 +30,8 @@ pub(super) enum Subject {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Graphed {
     pub(super) subject: Subject,
+    /// Node that has the figures.
+    pub(super) node: Option<NodeId>,
     pub(super) span: Duration,
     /// Memory that the subject has: the scale of its graph.
     pub(super) memory_mib: u64,
@@ -139,7 +141,7 @@ pub(super) mod tests {
 
     #[test]
     fn columns_keep_peaks_and_gaps() {
-        let graphed = Graphed { subject: Subject::Node(NodeId(1)), span: SPANS[0], memory_mib: 0 };
+        let graphed = Graphed { subject: Subject::Node(NodeId(1)), node: None, span: SPANS[0], memory_mib: 0 };
         let cpu = |samples, minutes, count| {
             columns(&history(samples), Duration::from_mins(minutes), count, &figures(&graphed)[0])
         };

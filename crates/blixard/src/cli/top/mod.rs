@@ -45,6 +45,8 @@ use terminal::Terminal;
 const KEY_FRAME_INTERVAL: Duration = Duration::from_millis(40);
 /// Shortest time between the previous frame and one that shows new data.
 const DATA_FRAME_INTERVAL: Duration = Duration::from_millis(250);
+/// Longest time without a frame. The ages in a table grow without new data.
+const AGE_INTERVAL: Duration = Duration::from_secs(3);
 /// Pause after which an ESC counts as the key.
 const ESCAPE_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -131,6 +133,10 @@ impl Top {
                     (keys, typed_at) = (decoder.decode(&bytes), Instant::now());
                 }
                 () = sleep_until(typed_at + ESCAPE_TIMEOUT), if decoder.has_escape() => keys.extend(decoder.take_escape()),
+                () = sleep_until(self.drawn_at + AGE_INTERVAL), if self.draw_at.is_none() => {
+                    self.dashboard.age();
+                    self.draw_within(AGE_INTERVAL);
+                }
                 _ = self.resized.recv() => self.repaint(),
                 Some(answer) = self.requests.join_next() => {
                     if let Some(exit) = self.take_answer(answer.context("wait for a request")?).await? {

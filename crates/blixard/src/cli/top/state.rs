@@ -203,19 +203,24 @@ impl Dashboard {
     /// Returns the graphs of the selected row, if it has some and the user has not hidden them.
     pub(super) fn graphed(&mut self) -> Option<Graphed> {
         let span = *SPANS.get(self.span)?;
-        let (subject, memory_mib) = if let RowId::Node(id) = self.listing().selected_row()?.id {
+        let (subject, node, memory_mib) = if let RowId::Node(id) = self.listing().selected_row()?.id {
             let node = self.cluster.as_ref()?.nodes.iter().find(|node| node.id == id)?;
-            (Subject::Node(id), node.capacity.memory_mib)
+            (Subject::Node(id), Some(id), node.capacity.memory_mib)
         } else {
             let vm = self.selected_vm()?;
-            (Subject::Vm(vm.name.clone()), vm.memory_mib)
+            (Subject::Vm(vm.name.clone()), vm.node, vm.memory_mib)
         };
-        Some(Graphed { subject, span, memory_mib })
+        Some(Graphed { subject, node, span, memory_mib })
     }
 
     /// Returns the figures for these graphs, if they have arrived.
     pub(super) fn history(&self, graphed: &Graphed) -> Option<&Result<HistoryView, String>> {
         self.history.as_ref().filter(|(read, _)| read == graphed).map(|(_, history)| history)
+    }
+
+    /// Notes that time has passed.
+    pub(super) fn age(&mut self) {
+        self.is_outdated = true;
     }
 
     /// Takes new data.

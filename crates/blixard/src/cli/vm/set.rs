@@ -1,6 +1,6 @@
 //! `blixard vm set` and `blixard vm rename`: change a vm, and say when each change takes effect.
 
-use blixard_api::{Client, VmView};
+use blixard_api::{AdjustedView, Client, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{Firmware, PublishedPort, RestartPolicy, VmChange, VmName, VmPhase};
 use clap::{Args, ValueEnum};
@@ -88,7 +88,7 @@ struct Changed {
     vm: VmView,
     now: Vec<&'static str>,
     at_next_start: Vec<&'static str>,
-    /// Reason why the running guest does not have the new ports or disk size.
+    /// Reason why the running guest does not have the new ports, disk size, processors or memory.
     not_live: Option<String>,
 }
 
@@ -106,7 +106,7 @@ impl Set {
     }
 
     pub(super) async fn run(&self, client: &Client, change: &VmChange) -> anyhow::Result<()> {
-        let vm = client.change_vm(&self.name, change).await?;
+        let mut vm = client.change_vm(&self.name, change).await?;
         let named = |properties: &[(&'static str, bool)]| -> Vec<&'static str> {
             properties.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| *name).collect()
         };
@@ -115,18 +115,25 @@ impl Set {
             ("labels", !change.labels.is_empty()),
             ("description", change.description.is_some()),
         ]);
-        let mut at_next_start = named(&[
-            ("processors", change.vcpus.is_some()),
-            ("memory", change.memory_mib.is_some()),
-            ("firmware", change.firmware.is_some()),
-            ("screen", change.screen.is_some()),
-        ]);
+        let mut at_next_start = named(&[("firmware", change.firmware.is_some()), ("screen", change.screen.is_some())]);
         let has_ports = !change.publish.is_empty() || !change.unpublish.is_empty();
-        let live = named(&[("ports", has_ports), ("disk size", change.disk_mib.is_some())]);
-        let is_live = vm.phase == VmPhase::Running.word() && !live.is_empty();
-        let not_live =
-            if is_live { client.adjust_vm(&vm.name).await.err().map(|error| error.to_string()) } else { None };
-        if is_live && not_live.is_none() { &mut now } else { &mut at_next_start }.extend(live);
+        let devices = named(&[("ports", has_ports), ("disk size", change.disk_mib.is_some())]);
+        let size = named(&[("processors", change.vcpus.is_some()), ("memory", change.memory_mib.is_some())]);
+        let is_live = vm.phase == VmPhase::Running.word() && !(devices.is_empty() && size.is_empty());
+        let adjusted = if is_live { Some(client.adjust_vm(&vm.name).await) } else { None };
+        let (has_devices, has_size, not_live) = match adjusted {
+            Some(Ok(AdjustedView { not_resized })) => {
+                (true, not_resized.is_none(), not_resized.filter(|_| !size.is_empty()))
+            }
+            Some(Err(error)) => (false, false, Some(error.to_string())),
+            None => (false, false, None),
+        };
+        if has_size {
+            vm.options.size_until_restart = None;
+        }
+        for (has_changed, names) in [(has_devices, devices), (has_size, size)] {
+            if has_changed { &mut now } else { &mut at_next_start }.extend(names);
+        }
         self.output.show(&Changed { vm, now, at_next_start, not_live }, text, |changed| super::name_of(&changed.vm))
     }
 }
@@ -142,7 +149,7 @@ fn text(Changed { vm, now, at_next_start, not_live }: &Changed) -> String {
         text += &format!("vm {}: changes at its next start{hint}: {}\n", vm.name, at_next_start.join(", "));
     }
     if let Some(reason) = not_live {
-        text += &format!("the running guest is not changed: {}\n", output::clean(reason));
+        text += &format!("not changed in the running guest: {}\n", output::clean(reason));
     }
     text
 }

@@ -1,0 +1,163 @@
+//! The dashboard of a node in a real browser, at all sizes and in both themes. Only the deep run includes these tests.
+//!
+//! They leave their screenshots in `target/tmp`.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "program/mod.rs"]
+#[allow(dead_code, reason = "each test program uses its own part of it")]
+mod program;
+#[path = "cli/test_node.rs"]
+#[allow(dead_code, unused_imports, reason = "each test program uses its own part of it")]
+mod test_node;
+
+use serde_json::json;
+
+use program::dashboard::Browser;
+use test_node::{Node, TestEnv};
+
+/// Pages, each with a text that it shows once it has loaded.
+const PAGES: [(&str, &str); 15] = [
+    ("nodes", "site=office"),
+    ("nodes/1", "Network"),
+    ("vms", "running"),
+    ("vms/web", "Latest events"),
+    ("vms/web/log", "blixard-guest: ready"),
+    ("vms/web/console", "blixard-guest: ready"),
+    ("images", "debian"),
+    ("transfers", "Set limits"),
+    ("network", "direct, "),
+    ("documents", "notes"),
+    ("documents/notes", "motd"),
+    ("events", "vm created"),
+    ("audit", "debian"),
+    ("users", "admin"),
+    ("settings", "Voters"),
+];
+/// Width and height of a phone, a laptop and a 4K screen.
+const SCREENS: [(u32, u32); 3] = [(360, 740), (1280, 920), (3840, 2160)];
+/// Roles that a screen reader cannot announce without a name.
+const NAMED_ROLES: [&str; 9] =
+    ["button", "link", "textbox", "searchbox", "combobox", "checkbox", "spinbutton", "table", "progressbar"];
+/// Lists each text whose contrast is below 4.5, the level AA of WCAG. A canvas mixes the layers of its background.
+const FAINT_TEXTS: &str = r#"(() => {
+    const canvas = new OffscreenCanvas(1, 1).getContext("2d", { willReadFrequently: true });
+    const luminance = (colours) => {
+        for (const colour of colours) (canvas.fillStyle = colour), canvas.fillRect(0, 0, 1, 1);
+        const linear = (value) => (value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4);
+        const [red, green, blue] = [...canvas.getImageData(0, 0, 1, 1).data].map((value) => linear(value / 255));
+        return 0.2126 * red + 0.7152 * green + 0.0722 * blue + 0.05;
+    };
+    const layers = (it) => (it ? [...layers(it.parentElement), getComputedStyle(it).backgroundColor] : []);
+    const hasText = (it) => [...it.childNodes].some((node) => node instanceof Text && node.data.trim());
+    const isFaint = (it) => {
+        const ratio = luminance(layers(it)) / luminance([...layers(it), getComputedStyle(it).color]);
+        return Math.max(ratio, 1 / ratio) < 4.5;
+    };
+    const all = [...document.querySelectorAll("body *")].filter((it) => it.offsetParent && hasText(it));
+    return all.filter(isFaint).map((it) => it.outerHTML);
+})()"#;
+
+/// Starts three nodes, of which the first serves the dashboard. The vm `web` runs on the second.
+fn cluster(env: &TestEnv) -> [Node; 3] {
+    let first = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
+    let [second, third] = ["2", "3"].map(|id| env.join(&first, id));
+    run(env, &first, &format!("image import --name debian {}", env.disk("d.raw", 0)));
+    run(env, &first, "vm create web --image debian --node 2 --label team=shop");
+    [first, second, third]
+}
+
+#[track_caller]
+fn run(env: &TestEnv, node: &Node, line: &str) -> String {
+    env.run(&line.split(' ').chain(["--addr", &node.address]).collect::<Vec<_>>()).ends_with(0).stdout.trim().to_owned()
+}
+
+fn go(browser: &Browser, page: &str, text: &str) {
+    browser.evaluate(&format!("location.hash = '#/{page}'")).unwrap();
+    let title = page.split('/').nth(1).unwrap_or_default();
+    browser.until(page, || {
+        let section = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
+        let is_shown = format!("#/{page}").starts_with(section.as_str().unwrap()) && browser.text("h1").contains(title);
+        if is_shown { Ok(()) } else { Err(section.to_string()) }
+    });
+    browser.sees("main", text);
+}
+
+fn assert_usable(browser: &Browser, name: &str) {
+    let tree = browser.0.devtools("Accessibility.getFullAXTree", &json!({})).unwrap();
+    let has_named_role = |node: &&serde_json::Value| NAMED_ROLES.iter().any(|role| node["role"]["value"] == *role);
+    let controls: Vec<_> = tree["nodes"].as_array().unwrap().iter().filter(has_named_role).collect();
+    assert!(controls.len() > 2 && controls.iter().all(|node| node["name"]["value"] != ""), "{name}: {controls:#?}");
+    for theme in ["light", "dark"] {
+        let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": theme }] });
+        browser.0.devtools("Emulation.setEmulatedMedia", &features).unwrap();
+        for (width, height) in SCREENS {
+            let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+            browser.0.devtools("Emulation.setDeviceMetricsOverride", &screen).unwrap();
+            let name = format!("{}-{theme}-{width}", name.replace('/', "-"));
+            std::fs::write(format!("{}/{name}.png", env!("CARGO_TARGET_TMPDIR")), browser.screenshot()).unwrap();
+            let excess =
+                browser.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth");
+            assert_eq!(excess.unwrap(), 0, "{name} is wider than the screen");
+        }
+        assert_eq!(browser.evaluate(FAINT_TEXTS).unwrap(), json!([]), "{name} in the {theme} theme");
+    }
+}
+
+#[test]
+fn each_page_fits_each_screen_with_readable_text_and_named_controls() {
+    let env = TestEnv::new();
+    let [first, _second, _third] = cluster(&env);
+    run(&env, &first, "doc create notes");
+    run(&env, &first, &format!("doc set notes motd {}", env.write("motd", "hello")));
+    let browser = Browser::open(&run(&env, &first, "ui --node 1"));
+    for (page, text) in PAGES {
+        go(&browser, page, text);
+        assert_usable(&browser, page);
+    }
+    go(&browser, "vms", "running");
+    browser.press("header .primary");
+    browser.sees("dialog", "blixard vm create");
+    assert_usable(&browser, "form");
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+fn pages_follow_what_others_do_until_the_majority_is_lost() {
+    let (env, friend) = (TestEnv::new(), TestEnv::new());
+    let [first, second, third] = cluster(&env);
+    let key = friend.run(&["client", "id", "-o", "name"]).ends_with(0).stdout.trim().to_owned();
+    run(&env, &first, &format!("cluster grant {key} --role viewer"));
+    let browser = Browser::open(&run(&friend, &first, "ui --node 1"));
+    go(&browser, "vms/web/console", "needs the role operator");
+    browser.press("[aria-label='Stop web']");
+    browser.sees("#notices", "needs the role operator");
+
+    run(&env, &first, &format!("cluster grant {key} --role operator"));
+    go(&browser, "transfers", "Set limits");
+    for rate in [2, 3, 4] {
+        run(&env, &second, &format!("transfer limit --node 3 --up {rate}00KiB/s"));
+        browser.sees("table[aria-label=limits]", &format!("{rate}00 KiB/s"));
+    }
+    go(&browser, "documents", "config");
+    for name in ["one", "two", "three"] {
+        run(&env, &first, &format!("doc create {name}"));
+        browser.sees("tbody", name);
+    }
+    go(&browser, "vms/web/console", "blixard-guest: ready");
+    browser.type_into(".terminal textarea", "through two nodes");
+    browser.sees(".terminal", "through two nodes");
+
+    go(&browser, "nodes", "3 of 3 voters");
+    drop(third);
+    browser.sees(".banner.warn", "2 of 3 voters");
+    drop(second);
+    browser.until("the lost majority", || {
+        if browser.text(".banner.bad").is_empty() { Err(String::new()) } else { Ok(()) }
+    });
+    browser.press(".leave");
+    browser.until("the end of the session", || match browser.evaluate("document.body.innerText") {
+        Ok(text) if text.as_str().unwrap().contains("blixard ui --node 1") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}

@@ -1,0 +1,95 @@
+//! Measures the dashboard of a cluster with 50 nodes and 1,000 vms: how soon a browser shows it, and what an open page
+//! costs the node that serves it.
+
+use super::samples::{Goal, Results, Samples};
+use super::usage::Usage;
+use super::{Request, scale};
+use crate::cluster::Cluster;
+use crate::{guest, setup};
+use anyhow::{Context, Result, ensure};
+use blixard_lab::browser::Chromium;
+use serde_json::json;
+use std::time::Duration;
+
+const NODES: u64 = 50;
+const VMS: usize = 1000;
+/// Vms of one command.
+const BATCH: usize = 100;
+/// Node that serves the dashboard. It does not vote, so its own load hides little.
+const SERVING: u64 = NODES;
+/// Time for which the processor time is watched, and the wait before that.
+const WATCH: Duration = Duration::from_secs(20);
+const SETTLE: Duration = Duration::from_secs(3);
+/// Script that records when the first row of a table appears.
+const FIRST_ROW: &str = "new MutationObserver(() => document.querySelector('tbody tr') && (window.firstRow ??= \
+                         performance.now())).observe(document, { childList: true, subtree: true })";
+
+pub(super) fn run(request: &Request) -> Result<Results> {
+    setup::install_missing(&[setup::Tool::Chromium, setup::Tool::Chromedriver])?;
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
+    cluster.set("BLIXARD_HYPERVISOR", "fake");
+    cluster.set("BLIXARD_CAPACITY_VCPUS", "16");
+    cluster.set("BLIXARD_UI_LISTEN", "127.0.0.1:0");
+    scale::form(&mut cluster, NODES)?;
+    cluster.import_guest(1, "tiny", guest::INITRD)?;
+    for batch in 0..VMS / BATCH {
+        let (name, count) = (format!("vm{batch}"), BATCH.to_string());
+        cluster
+            .ask(1, &["vm", "create", &name, "--image", "tiny", "--memory", "64M", "--count", &count, "--no-wait"])?;
+    }
+    cluster.wait_for("all vms", |cluster| {
+        request.interrupt.wait(SETTLE)?;
+        let running = cluster.ask(1, &["vm", "list", "-o", "json"])?.matches("\"running\"").count();
+        ensure!(running >= VMS, "{running} run");
+        Ok(())
+    })?;
+    let link = cluster.ask(SERVING, &["ui", "--node", &SERVING.to_string()])?;
+    let url = link.split('#').next().unwrap_or_default();
+    let browser = Chromium::start(cluster.free_port()?)?;
+    browser.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": FIRST_ROW }))?;
+    let mut load = |url: &str| {
+        browser.open("about:blank")?;
+        browser.open(url)?;
+        cluster.wait_for("the first row", |_| {
+            let times =
+                browser.evaluate("[performance.getEntriesByName('first-contentful-paint')[0].startTime, firstRow]")?;
+            times[0].as_f64().zip(times[1].as_f64()).context("the page is not drawn")
+        })
+    };
+    load(link.trim())?;
+    let [mut paint, mut rows] = ["first paint", "first rows of the list of vms"].map(|what| Samples::of(what, "ms"));
+    for _ in 0..request.runs {
+        let (paint_ms, rows_ms) = load(&format!("{url}#/vms"))?;
+        paint.add(paint_ms);
+        rows.add(rows_ms);
+    }
+
+    let pid = cluster.pid(SERVING)?;
+    let percent = |url: &str| {
+        browser.open(url)?;
+        request.interrupt.wait(SETTLE)?;
+        let before = Usage::of(pid)?;
+        request.interrupt.wait(WATCH)?;
+        anyhow::Ok(Usage::of(pid)?.cpu_percent_since(&before))
+    };
+    let mut closed = Samples::of("processor of the node, no page", "%");
+    let pages = ["vms", "transfers", "network"];
+    let mut open = pages.map(|page| Samples::of(&format!("more with the page {page}"), "%"));
+    for run in 1..=request.runs {
+        let without = percent("about:blank")?;
+        closed.add(without);
+        for (samples, page) in open.iter_mut().zip(pages) {
+            samples.add(percent(&format!("{url}#/{page}"))? - without);
+        }
+        println!("bench: run {run}: {}", Samples::newest_values(&open.iter().chain([&closed]).collect::<Vec<_>>()));
+    }
+    drop(browser);
+    cluster.shut_down()?;
+    let dearest = open.iter().filter_map(Samples::median).reduce(f64::max);
+    let goals = [
+        Goal::at_most("first paint, median", paint.median(), 1000.0),
+        Goal::at_most("% of a core for the most expensive page", dearest, 1.0),
+    ];
+    let all = [paint, rows, closed].into_iter().chain(open).collect();
+    Ok(Results { all, goals: goals.into_iter().flatten().collect() })
+}
