@@ -25,8 +25,10 @@ const ADDR_VARIABLE: &str = "BLIXARD_NODE_ADDR";
 const CONTEXT_VARIABLE: &str = "BLIXARD_CONTEXT";
 /// Time limit for resolving each further node of a context once the address of one is known.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time limit for closing the connection. A node also notices a client that leaves without closing, but later.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Wait for the end of a connection: long enough to send its last packet, but not for a distant node's answer. It is
+/// counted in steps, so that a process which a busy host has paused still gets to send.
+const CLOSE_STEP: Duration = Duration::from_millis(10);
+const CLOSE_STEPS: usize = 5;
 
 /// Flags that select the node to ask. Flags take precedence over environment variables, and these over the current
 /// context.
@@ -152,8 +154,13 @@ async fn ask_chosen<T>(choice: &Choice, act: impl AsyncFnOnce(&Client) -> anyhow
         client = client.for_running_node();
     }
     let result = act(&client).await;
-    // After the time limit, the node notices by itself that the client has left.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await;
+    // If that packet is lost, the node notices by itself that the client has left.
+    let mut closing = std::pin::pin!(client.close());
+    for _ in 0..CLOSE_STEPS {
+        if tokio::time::timeout(CLOSE_STEP, &mut closing).await.is_ok() {
+            break;
+        }
+    }
     result
 }
 

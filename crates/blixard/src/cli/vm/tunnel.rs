@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::super::output;
 use crate::failure::{Exit, Failure};
@@ -27,8 +27,8 @@ const CONNECTIONS_MAX: usize = 48;
 /// Buffer for each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 /// Time between two attempts while a guest boots.
-const ATTEMPT_EVERY: Duration = Duration::from_millis(250);
-/// Time for the greeting of an ssh server before the guest's network is suspected.
+const ATTEMPT_EVERY: Duration = Duration::from_millis(100);
+/// Usual time for the greeting of an ssh server, and for the refusal of a closed port.
 const GREETING_USUAL: Duration = Duration::from_secs(1);
 /// Longest time for the greeting. A new attempt follows, because QEMU repeats a lost handshake ever more rarely.
 const GREETING_MAX: Duration = Duration::from_secs(20);
@@ -110,6 +110,7 @@ pub(super) async fn pipe_to_ssh(client: &Client, name: &VmName, limit: Duration)
     let started = Instant::now();
     let mut has_told = false;
     let (tunnel, first) = loop {
+        let next_attempt = tokio::time::Instant::now() + ATTEMPT_EVERY;
         if let Ok(greeted) = timeout(GREETING_MAX.min(limit), greeting(client, name)).await
             && let Some(greeted) = greeted?
         {
@@ -127,7 +128,7 @@ pub(super) async fn pipe_to_ssh(client: &Client, name: &VmName, limit: Duration)
                 "waiting for the ssh server of vm {name}; `blixard vm logs -f {name}` shows its boot"
             ));
         }
-        sleep(ATTEMPT_EVERY).await;
+        sleep_until(next_attempt).await;
     };
     let (from_guest, mut to_guest) = tokio::io::split(tunnel);
     let sending = async {
@@ -161,7 +162,7 @@ fn pipe_end(stdin: std::io::Stdin) -> std::io::Result<impl AsyncRead + Unpin> {
 async fn greeting(client: &Client, name: &VmName) -> Result<Option<(Tunnel, u8)>, ClientError> {
     let mut tunnel = client.tunnel_to_port(name, SSH_PORT).await?;
     let network_came_up = async {
-        sleep(GREETING_USUAL).await;
+        sleep(ATTEMPT_EVERY).await;
         let is_refused = async |time| {
             let mut probe = client.tunnel_to_port(name, CLOSED_PORT).await?;
             Ok::<_, ClientError>(timeout(time, probe.read_u8()).await.is_ok())
