@@ -184,6 +184,7 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     #[command(after_help = "Examples:
   blixard ui
   blixard ui --context lab
+  blixard ui --node 1                              a link to the dashboard that node 1 serves
   blixard ui --listen 127.0.0.1:8420 --no-open     for `ssh -L 8420:127.0.0.1:8420` from another host")]
     Ui(ui::Ui),
     /// Offer the control API to other programs.

@@ -28,6 +28,10 @@ const CONNECTIONS_MAX: usize = 48;
 const BUFFER_BYTES: usize = 64 << 10;
 /// Time between two attempts while a guest boots.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(100);
+/// Time between two probes of a guest without a network, and the most open ones. Each takes one of the tunnels that a
+/// node forwards for all its clients.
+const PROBE_EVERY: Duration = Duration::from_millis(250);
+const PROBES_MAX: usize = 4;
 /// Usual time for the greeting of an ssh server, and for the refusal of a closed port.
 const GREETING_USUAL: Duration = Duration::from_secs(1);
 /// Longest time for the greeting. A new attempt follows, because QEMU repeats a lost handshake ever more rarely.
@@ -172,15 +176,10 @@ async fn greeting(client: &Client, name: &VmName) -> Result<Option<(Tunnel, u8)>
             std::future::pending::<()>().await;
         }
         // Each probe may take longer than the interval, on a distant node.
-        let mut probes = FuturesUnordered::new();
-        loop {
-            probes.push(is_refused(GREETING_USUAL));
-            if let Ok(Some(refused)) = timeout(ATTEMPT_EVERY, probes.next()).await
-                && refused?
-            {
-                return Ok::<_, ClientError>(());
-            }
-        }
+        let ticks = futures::stream::repeat(()).then(|()| sleep(PROBE_EVERY));
+        let mut probes = std::pin::pin!(ticks.map(|()| is_refused(GREETING_USUAL)).buffer_unordered(PROBES_MAX));
+        while probes.next().await.transpose()? == Some(false) {}
+        Ok::<_, ClientError>(())
     };
     let first = tokio::select! {
         first = tunnel.read_u8() => first.ok(),
