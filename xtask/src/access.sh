@@ -51,17 +51,22 @@ has_finished() { blixard vm status debian | grep '^cloud-init  *finished, first 
 eventually has_finished
 blixard vm list | grep ' 10.0.2.15 '
 
-step "processors and memory grow at once"
+step "memory grows at once, and with KVM the processors too"
 memory_kib() { blixard vm exec --timeout 10m "$1" -- awk '/MemTotal/ { print $2 }' /proc/meminfo; }
 before_kib=$(memory_kib debian)
-same "$(blixard vm set debian --vcpus 2 --memory 1280M)" "vm debian: changed now: processors, memory"
-same "$(blixard vm exec debian -- nproc) $(($(memory_kib debian) - before_kib))" "2 262144"
+same "$(blixard vm set debian --memory 1280M)" "vm debian: changed now: memory"
+same "$(($(memory_kib debian) - before_kib))" 262144
 has_its_size() { ! blixard vm status debian | grep '^until restart'; }
 eventually has_its_size
+if blixard vm status debian -o json | grep -q '"accelerator": *"kvm"'; then
+    same "$(blixard vm set debian --vcpus 2) $(blixard vm exec debian -- nproc)" "vm debian: changed now: processors 2"
+else
+    blixard vm set debian --vcpus 2 | grep 'started without room'
+fi
 
 step "the disk grows at once, and the memory shrinks with a restart"
 blixard vm set debian --disk 3G --memory 768M | grep 'cannot shrink'
-blixard vm status debian | grep '^until restart  *2 vcpus, 1.*G'
+blixard vm status debian | grep '^until restart .* 1[.][23].* GiB'
 has_grown() { [ "$(blixard vm exec debian -- blockdev --getsize64 /dev/vda)" = 3221225472 ]; }
 eventually has_grown
 blixard vm rename debian shop

@@ -235,6 +235,9 @@ pub enum GuestError {
     /// The vm was launched without the device that is needed.
     #[error("{0}")]
     NeedsRestart(&'static str),
+    /// The guest has new processors or memory, but has not switched them on in time.
+    #[error("the guest does not use its new size: {0}")]
+    NotTaken(String),
     /// The hypervisor or the guest refused, or did not answer.
     #[error(transparent)]
     Failed(#[from] io::Error),

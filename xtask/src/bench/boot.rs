@@ -99,6 +99,10 @@ impl Qemu {
         Ok(Self { words: bare_arguments(line.split_terminator('\0'), &paths.collect::<Vec<_>>())? })
     }
 
+    pub(super) fn uses_kvm(&self) -> bool {
+        self.words.windows(2).any(|pair| pair == ["-accel", "kvm"])
+    }
+
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.words[0]);
         command.args(&self.words[1..]);

@@ -1,10 +1,10 @@
 //! Measures the dashboard of a cluster with 50 nodes and 1,000 vms: how soon a browser shows it, and what an open page
 //! costs the node that serves it.
 
+use super::Request;
 use super::samples::{Goal, Results, Samples};
 use super::usage::Usage;
-use super::{Request, scale};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, JoinMode};
 use crate::{guest, setup};
 use anyhow::{Context, Result, ensure};
 use blixard_lab::browser::Chromium;
@@ -28,9 +28,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     setup::install_missing(&[setup::Tool::Chromium, setup::Tool::Chromedriver])?;
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.set("BLIXARD_HYPERVISOR", "fake");
-    cluster.set("BLIXARD_CAPACITY_VCPUS", "16");
+    cluster.set("BLIXARD_CAPACITY_VCPUS", "256");
+    cluster.set("BLIXARD_CAPACITY_MEMORY_MIB", "131072");
     cluster.set("BLIXARD_UI_LISTEN", "127.0.0.1:0");
-    scale::form(&mut cluster, NODES)?;
+    // The other nodes join later. On one machine, it takes minutes for all of them to follow each new vm.
+    cluster.start(1, &JoinMode::NewCluster)?;
+    cluster.wait_for_voters(1, 1, 1)?;
     cluster.import_guest(1, "tiny", guest::INITRD)?;
     for batch in 0..VMS / BATCH {
         let (name, count) = (format!("vm{batch}"), BATCH.to_string());
@@ -43,6 +46,10 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         ensure!(running >= VMS, "{running} run");
         Ok(())
     })?;
+    for node in 2..=NODES {
+        cluster.start(node, &JoinMode::Peer(1))?;
+        cluster.wait_for("a new node", |cluster| cluster.ask(node, &["image", "list"]))?;
+    }
     let link = cluster.ask(SERVING, &["ui", "--node", &SERVING.to_string()])?;
     let url = link.split('#').next().unwrap_or_default();
     let browser = Chromium::start(cluster.free_port()?)?;

@@ -51,7 +51,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         bare.add(bare_ms);
         over.add(own_ms - bare_ms);
         if has_libvirt {
-            libvirt.add(with_libvirt(&mut cluster, &ssh)?);
+            libvirt.add(with_libvirt(&mut cluster, &ssh, qemu.uses_kvm())?);
         }
         println!("bench: run {run}: {}", Samples::newest_values(&[&own, &bare, &libvirt]));
     }
@@ -61,7 +61,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 }
 
 /// Returns the milliseconds until the guest answers in a transient domain.
-fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh) -> Result<f64> {
+fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, uses_kvm: bool) -> Result<f64> {
     // libvirt runs QEMU as another user, and changes the owner of its files.
     let folder = tempfile::tempdir().context("make a temporary folder")?;
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
@@ -76,6 +76,7 @@ fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh) -> Result<f64> {
         format!("-netdev user,id=n,hostfwd=tcp:127.0.0.1:{}-:22 -device virtio-net-pci,netdev=n,addr=16", ssh.port);
     let mut install = Command::new("virt-install");
     install.args(["--import", "--transient", "--noautoconsole", "--name", &name, "--memory", "256"]);
+    install.args(["--virt-type", if uses_kvm { "kvm" } else { "qemu" }]);
     install.args(["--osinfo", "linux2020", "--graphics", "none", "--network", "none"]);
     install.args(["--boot", &format!("kernel={kernel},initrd={initrd},kernel_args=console=ttyS0 quiet")]);
     install.args([

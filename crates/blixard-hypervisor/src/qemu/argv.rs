@@ -122,7 +122,9 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
         }
     }
     let room = if machine == Machine::Q35 { host.room.of(spec) } else { Room::default() };
-    let more_vcpus = (room.vcpus > spec.vcpus).then(|| format!(",maxcpus={}", room.vcpus));
+    // Without KVM, Linux 6.12 ignores the room for processors.
+    let more_vcpus =
+        (room.vcpus > spec.vcpus && host.accelerator == Accelerator::Kvm).then(|| format!(",maxcpus={}", room.vcpus));
     option("smp", format!("{}{}", spec.vcpus, more_vcpus.unwrap_or_default()));
     let more_memory =
         (room.memory_mib > spec.memory_mib).then(|| format!(",slots={MEMORY_SLOTS},maxmem={}M", room.memory_mib));
@@ -416,6 +418,7 @@ mod tests {
         };
         let pc = Host { has_microvm: false, ..KVM };
         assert_eq!(size(1, 1024, pc), "-smp 1,maxcpus=8 -m 1024M,slots=16,maxmem=16000M");
+        assert_eq!(size(1, 1024, Host { has_microvm: false, ..TCG }), "-smp 1 -m 1024M,slots=16,maxmem=16000M");
         assert_eq!(size(12, 16_000, pc), "-smp 12 -m 16000M");
         assert_eq!([size(1, 1023, pc), size(1, 1024, KVM)], ["-smp 1 -m 1023M", "-smp 1 -m 1024M"]);
     }

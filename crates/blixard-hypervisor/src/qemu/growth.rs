@@ -180,7 +180,7 @@ fn wait_until_online(folder: &Folder, vcpus: u32, memory_mib: u64) -> Result<(),
         };
         match attempt() {
             Err(_) if Instant::now() < deadline => std::thread::sleep(ONLINE_POLL),
-            Err(error) => return Err(io::Error::other(format!("the guest does not use its new size: {error}")).into()),
+            Err(error) => return Err(GuestError::NotTaken(error.to_string())),
             Ok(()) => return Ok(()),
         }
     }

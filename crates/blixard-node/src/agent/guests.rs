@@ -37,6 +37,8 @@ struct Visits {
     wanted: Wanted,
     first: Instant,
     next: Instant,
+    /// True when the guest did not take new hardware. Each further attempt would wait for it as long.
+    has_refused_size: bool,
 }
 
 impl Agent {
@@ -54,7 +56,7 @@ impl Agent {
             schedule.retain(|vm, visits| running.get(vm) == Some(&visits.wanted));
             let now = Instant::now();
             for (vm, wanted) in running {
-                schedule.entry(vm).or_insert(Visits { wanted, first: now, next: now });
+                schedule.entry(vm).or_insert(Visits { wanted, first: now, next: now, has_refused_size: false });
             }
             let due = schedule.iter_mut().filter(|(_, visits)| visits.next <= now);
             let visiting: Vec<_> = due.map(|(vm, visits)| self.visit(*vm, visits)).collect();
@@ -80,7 +82,10 @@ impl Agent {
         if let Err(error) = &adjusted {
             tracing::debug!(%vm, %error, "cannot apply the changes of a vm to its running guest");
         }
-        if let Err(error) = self.grow(vm).await {
+        if !visits.has_refused_size
+            && let Err(error) = self.grow(vm).await
+        {
+            visits.has_refused_size = matches!(error, GuestError::NotTaken(_));
             tracing::debug!(%vm, %error, "cannot give a running guest the size of its vm");
         }
         let report = match self.blocking(move |driver| driver.guest_facts(&vm.to_string())).await {
