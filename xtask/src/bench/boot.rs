@@ -99,8 +99,9 @@ impl Qemu {
         Ok(Self { words: bare_arguments(line.split_terminator('\0'), &paths.collect::<Vec<_>>())? })
     }
 
-    pub(super) fn uses_kvm(&self) -> bool {
-        self.words.windows(2).any(|pair| pair == ["-accel", "kvm"])
+    /// Returns the value of an option, or an empty text.
+    pub(super) fn option(&self, name: &str) -> &str {
+        self.words.windows(2).find(|pair| pair[0] == name).map_or("", |pair| &pair[1])
     }
 
     pub(super) fn command(&self) -> Command {

@@ -51,7 +51,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         bare.add(bare_ms);
         over.add(own_ms - bare_ms);
         if has_libvirt {
-            libvirt.add(with_libvirt(&mut cluster, &ssh, qemu.uses_kvm())?);
+            libvirt.add(with_libvirt(&mut cluster, &ssh, &qemu)?);
         }
         println!("bench: run {run}: {}", Samples::newest_values(&[&own, &bare, &libvirt]));
     }
@@ -61,7 +61,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 }
 
 /// Returns the milliseconds until the guest answers in a transient domain.
-fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, uses_kvm: bool) -> Result<f64> {
+fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, qemu: &Qemu) -> Result<f64> {
     // libvirt runs QEMU as another user, and changes the owner of its files.
     let folder = tempfile::tempdir().context("make a temporary folder")?;
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
@@ -76,9 +76,9 @@ fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, uses_kvm: bool) -> Result
         format!("-netdev user,id=n,hostfwd=tcp:127.0.0.1:{}-:22 -device virtio-net-pci,netdev=n,addr=16", ssh.port);
     let mut install = Command::new("virt-install");
     install.args(["--import", "--transient", "--noautoconsole", "--name", &name, "--memory", "256"]);
-    install.args(["--virt-type", if uses_kvm { "kvm" } else { "qemu" }]);
+    install.args(["--virt-type", if qemu.option("-accel") == "kvm" { "kvm" } else { "qemu" }]);
     install.args(["--osinfo", "linux2020", "--graphics", "none", "--network", "none"]);
-    install.args(["--boot", &format!("kernel={kernel},initrd={initrd},kernel_args=console=ttyS0 quiet")]);
+    install.args(["--boot", &format!("kernel={kernel},initrd={initrd},kernel_args={}", qemu.option("-append"))]);
     install.args([
         "--disk",
         &format!("{},format=raw,bus=virtio", path(SEED)),
@@ -94,6 +94,6 @@ fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, uses_kvm: bool) -> Result
     let answered =
         cluster.wait_for("the guest under libvirt", is_ready).and_then(|()| process::output(&mut ssh.exec("true")));
     let ms = started.elapsed().as_secs_f64() * 1000.0;
-    process::output(Command::new("virsh").args(["destroy", &name]))?;
-    answered.map(|_| ms)
+    let destroyed = process::output(Command::new("virsh").args(["destroy", &name]));
+    answered.and(destroyed).map(|_| ms)
 }

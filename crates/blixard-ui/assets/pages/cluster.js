@@ -92,7 +92,8 @@ export function nodePage(signal, name) {
         facts({
           State: badge(node.state),
           Role: node.role,
-          "Last contact": node.state === "unreachable" && node.last_contact_ms ? `${duration(node.last_contact_ms)} ago` : null,
+          "Last contact":
+            node.state === "unreachable" && node.last_contact_ms ? `${duration(node.last_contact_ms)} ago` : null,
           Version: node.version,
           Labels: tags(labels(node.labels)),
           Addresses: joined(node.addresses),

@@ -1,5 +1,7 @@
 //! `blixard run`: from the name of an image to a shell in a new vm.
 
+use std::time::Duration;
+
 use blixard_api::{Client, ClientError, FaultKind, ssh};
 use blixard_core::{ImageName, VmName};
 use clap::Args;
@@ -8,12 +10,14 @@ use super::super::connect::NodeAddress;
 use super::super::{image, output};
 use super::create::Settings;
 use super::ssh::{Destination, Patience};
-use super::text;
 use super::wait::{Goal, Limit, Wait};
+use super::{text, tunnel};
 use crate::failure::{Exit, Failure};
 
 /// Characters of an image's name in the name of its vm. The rest is for a number.
 const STEM_CHARS_MAX: usize = 50;
+/// Longest wait for the guest's network before ssh starts, and says that it waits.
+const NETWORK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Arguments of `blixard run`.
 #[derive(Debug, Args)]
@@ -69,14 +73,18 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
         };
         let limit = Limit { time: run.patience.time, exit: Exit::WaitFailed };
         let wait = Wait { name: view.name.clone(), id: view.id, goal: Goal::Settled(view.desired), limit };
-        Ok(wait.run(client).await?.unwrap_or(view))
+        let view = wait.run(client).await?.unwrap_or(view);
+        let name = &view.name;
+        output::note(&format!(
+            "vm {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
+            text::on_node(&view)
+        ));
+        // A connection that ssh opened earlier would still reach the server later, and delay the real one. After a failure,
+        // ssh's own attempt reports the reason.
+        let _ =
+            tokio::time::timeout(NETWORK_WAIT_MAX.min(run.patience.time), tunnel::wait_for_network(client, name)).await;
+        Ok(view.name)
     };
-    let view = node.ask(start).await?;
-    let name = &view.name;
-    output::note(&format!(
-        "vm {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
-        text::on_node(&view)
-    ));
-    let to = Destination { user: ssh::USER.to_owned(), vm: view.name };
+    let to = Destination { user: ssh::USER.to_owned(), vm: node.ask(start).await? };
     super::ssh::shell(&node, &to, &run.command, false, run.patience).await
 }

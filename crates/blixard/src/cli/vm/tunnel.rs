@@ -167,23 +167,30 @@ async fn greeting(client: &Client, name: &VmName) -> Result<Option<(Tunnel, u8)>
     let mut tunnel = client.tunnel_to_port(name, SSH_PORT).await?;
     let network_came_up = async {
         sleep(ATTEMPT_EVERY).await;
-        let is_refused = async |time| {
-            let mut probe = client.tunnel_to_port(name, CLOSED_PORT).await?;
-            Ok::<_, ClientError>(timeout(time, probe.read_u8()).await.is_ok())
-        };
-        if is_refused(GREETING_USUAL).await? {
-            // The network is up, and the server is slow.
+        if has_network(client, name).await? {
+            // The server is slow.
             std::future::pending::<()>().await;
         }
-        // Each probe may take longer than the interval, on a distant node.
-        let ticks = futures::stream::repeat(()).then(|()| sleep(PROBE_EVERY));
-        let mut probes = std::pin::pin!(ticks.map(|()| is_refused(GREETING_USUAL)).buffer_unordered(PROBES_MAX));
-        while probes.next().await.transpose()? == Some(false) {}
-        Ok::<_, ClientError>(())
+        wait_for_network(client, name).await
     };
     let first = tokio::select! {
         first = tunnel.read_u8() => first.ok(),
         up = network_came_up => up.map(|()| None)?,
     };
     Ok(first.map(|first| (tunnel, first)))
+}
+
+/// Returns true if the guest refuses a connection to a closed port in time.
+async fn has_network(client: &Client, name: &VmName) -> Result<bool, ClientError> {
+    let mut probe = client.tunnel_to_port(name, CLOSED_PORT).await?;
+    Ok(timeout(GREETING_USUAL, probe.read_u8()).await.is_ok())
+}
+
+/// Waits until the guest's network is up.
+pub(super) async fn wait_for_network(client: &Client, name: &VmName) -> Result<(), ClientError> {
+    // Each probe may take longer than the interval, on a distant node.
+    let ticks = futures::stream::repeat(()).then(|()| sleep(PROBE_EVERY));
+    let mut probes = std::pin::pin!(ticks.map(|()| has_network(client, name)).buffer_unordered(PROBES_MAX));
+    while probes.next().await.transpose()? == Some(false) {}
+    Ok(())
 }
