@@ -448,6 +448,8 @@ pub(crate) fn requests() -> Examples {
         ("net", head("GET /v1/net?node=2", "")),
         ("doctor", head("GET /v1/doctor?node=2", "")),
         ("history", head("GET /v1/history?node=2&span_s=600", "")),
+        ("changes", head("GET /v1/changes?of=transfers&node=2", "")),
+        ("dashboard_link", head("POST /v1/dashboard/links?node=2", "")),
         ("vm_history", head("GET /v1/vms/web/history?span_s=600", "")),
         ("logs", head("GET /v1/logs?node=2&after=7&since=1000&level=warn&vm=web&text=a%20b&wait=true", "")),
         (
