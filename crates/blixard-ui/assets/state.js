@@ -35,9 +35,9 @@ export const reloadAll = () => announce(null);
 /**
  * Returns `{ value, error }`, and keeps it current until `signal` aborts. `source` is a path or a function that loads
  * the value. It is loaded again after each event whose kind matches `on`, and after each notice of the stream at
- * `follows`.
+ * `follows`. A load is repeated when it fails, or when `isPartial(value)`.
  */
-export function resource(source, signal, { on, follows } = {}) {
+export function resource(source, signal, { on, follows, isPartial } = {}) {
   const self = { value: undefined, error: null };
   let [isWanted, isLoading, timer] = [false, false, 0];
   async function load() {
@@ -51,7 +51,8 @@ export function resource(source, signal, { on, follows } = {}) {
       self.error = error;
     }
     redraw();
-    if (self.error && !["forbidden", "not_found"].includes(self.error.kind)) timer = setTimeout(want, RETRY_MS);
+    const mayPass = self.error ? !["forbidden", "not_found"].includes(self.error.kind) : isPartial?.(self.value);
+    if (mayPass) timer = setTimeout(want, RETRY_MS);
     await new Promise((resume) => setTimeout(resume, LOAD_GAP_MS));
     isLoading = false;
     load();
@@ -105,7 +106,9 @@ export function start(onChange) {
     if (version !== before) announce("state");
     return cluster;
   }
-  state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster") });
+  // A leader that answers too late appears as none, and no notice follows when it is quick again.
+  const isPartial = (cluster) => cluster.leader === null;
+  state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster"), isPartial });
   state.vms = resource("/v1/vms?stale=true", signal, { on: /^state$/ });
   followLines(`/v1/events/watch?stale=true&last=${ENTRIES_MAX}`, signal, {
     onOpen() {

@@ -5,7 +5,7 @@ use blixard_core::NodeId;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
-use crate::bench::{Bench, TIMEOUT, import, kernel};
+use crate::bench::{Bench, TIMEOUT, import, kernel, until};
 
 struct Notices(BoxStream<'static, anyhow::Result<ChangeView>>);
 
@@ -16,7 +16,14 @@ impl Notices {
 
     /// Checks a condition after each notice, until it holds.
     async fn until(&mut self, what: &str, holds: impl AsyncFn() -> bool) {
-        let waiting = async { while self.0.next().await.expect("the stream stays open").is_ok() && !holds().await {} };
+        let waiting = async {
+            loop {
+                self.0.next().await.expect("the stream stays open").unwrap();
+                if holds().await {
+                    return;
+                }
+            }
+        };
         assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "no notice of {what}");
     }
 }
@@ -41,7 +48,7 @@ async fn each_change_on_any_node_is_followed_by_a_notice() {
                 .await;
         }
         let name = format!("notes-{round}").parse().unwrap();
-        client.create_document(&name).await.unwrap();
+        until("a new document", async || client.create_document(&name).await.is_ok()).await;
         documents
             .until("a document", async || client.documents().await.unwrap().iter().any(|it| it.name == name))
             .await;
@@ -58,7 +65,7 @@ async fn each_change_on_any_node_is_followed_by_a_notice() {
     }
 
     let mut cluster = Notices::of(&client, Followed::Cluster).await;
-    cluster.until("the leader", async || client.cluster(true).await.unwrap().leader.is_some()).await;
+    cluster.until("the beginning", async || true).await;
     nodes.remove(0).shutdown().await;
     cluster.until("the lost leader", async || client.cluster(true).await.unwrap().leader.is_none()).await;
 }

@@ -42,7 +42,8 @@ fn the_log_has_what_only_the_journal_knows() {
         Some(env.run(&["logs", "-o", "json"]).ends_with(0).stdout).filter(|lines| lines.contains("Started Blixard"))
     });
     let lines = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let copied = lines.filter(|line| line["fields"]["journal"].is_string());
+    // After journalctl has ended twice, the node begins anew.
+    let copied = lines.filter(|line| line["fields"]["journal"].is_string()).take(4);
     let copied: Vec<_> =
         copied.map(|line| json!([line["fields"]["journal"], line["level"], line["message"]])).collect();
     let expected = [
