@@ -2,8 +2,8 @@
 //!
 //! The folder contains `vmlinuz` (the distribution's kernel), `initrd.gz` (busybox, drivers and a few scripts),
 //! `disk.qcow2` (both, with a boot loader), `initrd-login.gz` (with an ssh server) and `guest.json` (a record of the
-//! sources). Packages are downloaded and unpacked, never installed.
-//! Nothing is built when the same recipe has made the existing files.
+//! sources). Packages are downloaded and unpacked, never installed. Nothing is built when the same recipe has made the
+//! existing files.
 //!
 //! ```text
 //! packages -> unpacked/ -> modules -> initramfs -> cpio -> initrd.gz -+-> disk.qcow2

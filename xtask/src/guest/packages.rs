@@ -1,5 +1,4 @@
-//! Downloads packages of the distribution, and unpacks them below `target/guest` without
-//! installing them.
+//! Downloads packages of the distribution, and unpacks them below `target/guest` without installing them.
 //!
 //! Downloads are kept. The next build reuses them without a network, unless `refresh` is set.
 
