@@ -289,7 +289,11 @@ impl Transport {
     /// When the peer cannot be reached in time, or was unreachable a moment ago.
     pub async fn connect(&self, peer: EndpointId, protocol: Protocol) -> Result<Connection, ConnectError> {
         let Inner { endpoint, address_book, relays, .. } = &*self.inner;
-        self.inner.connections.get(endpoint, address_book, relays, peer, protocol).await
+        let connected = self.inner.connections.get(endpoint, address_book, relays, peer, protocol).await;
+        if matches!(connected, Err(ConnectError::Unreachable { .. })) {
+            self.inner.monitor.close_if_misrouted(peer);
+        }
+        connected
     }
 
     /// Opens a new connection to a peer at the addresses of a ticket. The peer need not be a member, and the caller

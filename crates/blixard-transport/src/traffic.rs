@@ -86,6 +86,15 @@ impl ConnectionMonitor {
         open.filter(|open| open.remote_id().as_bytes() == &peer.0 && open.close_reason().is_none()).collect()
     }
 
+    /// Closes the connections with a peer if none of them has the path that iroh (1.4.1) has selected for it. iroh sends
+    /// each dial only along that path, which may lead to an earlier address, and keeps it while any connection is open.
+    pub(super) fn close_if_misrouted(&self, peer: EndpointId) {
+        let open = self.with(peer);
+        if !open.iter().any(|connection| connection.paths().iter().any(|path| path.is_selected())) {
+            open.iter().for_each(|connection| connection.close(0u32.into(), b"the path to the peer is lost"));
+        }
+    }
+
     /// Counts a refused connection.
     pub(super) fn refused(&self) {
         self.refused.fetch_add(1, Ordering::Relaxed);
