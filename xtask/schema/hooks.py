@@ -7,8 +7,12 @@ import schemathesis
 
 REQUEST_ID = "x-blixard-request"
 IDS = itertools.count(1)
-# These send data at any time, or never.
-STREAMS = ("/watch", "{name}/logs")
+
+
+def is_stream(operation):
+    """Returns true if the answer of an operation may never end."""
+    content = operation.definition.raw["responses"].get("200", {}).get("content", {})
+    return "application/x-ndjson" in content or operation.path == "/v1/vms/{name}/logs"
 
 
 def without_body(answer, *_args, **_kwargs):
@@ -21,7 +25,7 @@ def without_body(answer, *_args, **_kwargs):
 
 @schemathesis.hook
 def before_call(_context, case, kwargs):
-    if case.operation.path.endswith(STREAMS):
+    if is_stream(case.operation):
         kwargs["hooks"] = {"response": without_body}
     # Each waiting search of the log would take five seconds.
     if case.operation.path == "/v1/logs" and (case.query or {}).get("wait") in (True, "true"):
