@@ -2,6 +2,7 @@
 //! such as a panic or the error of a start, and the kernel's errors.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -59,14 +60,19 @@ fn line_of(entry: &Value) -> Option<LogLine> {
     Some(LogLine { number: 0, at, level, guest: None, message, fields: BTreeMap::from([("journal".into(), source)]) })
 }
 
+async fn read_cursor(path: &Path) -> Option<String> {
+    tokio::fs::read_to_string(path).await.ok().filter(|cursor| !cursor.is_empty())
+}
+
 impl Logs {
     /// Stores the journal's entries about a unit. Never returns.
     pub(crate) async fn follow_journal(self, unit: String) {
         let (path, mut failures) = (self.inner.folder.join(CURSOR_FILE), 0);
         loop {
-            let started = Instant::now();
-            let Err(error) = self.read_journal(&unit, &path).await;
-            failures = if started.elapsed() > MINUTE { 1 } else { failures + 1 };
+            let (started, cursor) = (Instant::now(), read_cursor(&path).await);
+            let Err(error) = self.read_journal(&unit, cursor.as_deref(), &path).await;
+            let has_worked = started.elapsed() > MINUTE || read_cursor(&path).await != cursor;
+            failures = if has_worked { 1 } else { failures + 1 };
             // The first failure may be the stop of the whole unit.
             if failures == 2 {
                 let error = format!("{error:#}");
@@ -78,8 +84,7 @@ impl Logs {
         }
     }
 
-    async fn read_journal(&self, unit: &str, path: &Path) -> anyhow::Result<std::convert::Infallible> {
-        let cursor = tokio::fs::read_to_string(path).await.ok().filter(|cursor| !cursor.is_empty());
+    async fn read_journal(&self, unit: &str, cursor: Option<&str>, path: &Path) -> anyhow::Result<Infallible> {
         let start = cursor.map_or_else(|| "--since=-1h".to_owned(), |cursor| format!("--after-cursor={cursor}"));
         let mut command = Command::new("journalctl");
         // Without --merge, --follow shows only this boot, and not why the last one ended.

@@ -42,7 +42,7 @@ fn the_log_has_what_only_the_journal_knows() {
         Some(env.run(&["logs", "-o", "json"]).ends_with(0).stdout).filter(|lines| lines.contains("Started Blixard"))
     });
     let lines = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    // After journalctl has ended twice, the node begins anew.
+    // When journalctl ends again without an entry, the node begins anew.
     let copied = lines.filter(|line| line["fields"]["journal"].is_string()).take(4);
     let copied: Vec<_> =
         copied.map(|line| json!([line["fields"]["journal"], line["level"], line["message"]])).collect();
@@ -53,5 +53,9 @@ fn the_log_has_what_only_the_journal_knows() {
         json!(["systemd", "info", "Started Blixard node."]),
     ];
     assert_eq!(copied, expected);
-    assert!(std::fs::read_to_string(env.path("calls")).unwrap().contains(" _PID=1 UNIT=vms.service + "));
+    let third = eventually("the third start of journalctl", || {
+        let calls = std::fs::read_to_string(env.path("calls")).unwrap();
+        calls.lines().nth(2).map(str::to_owned)
+    });
+    assert!(third.contains(" --after-cursor=c6 _PID=1 UNIT=vms.service + "), "{third}");
 }
