@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{GuestPermits, guest_file, run_in_guest, wait_for_process_end};
 use crate::http_client;
+use crate::http_server::HttpServer;
 use crate::program::eventually;
 use crate::program::session::Session;
 
@@ -177,12 +178,17 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
     let ended = cluster.wait_for_vm(1, "lamb", "stopped", |view| view["phase"] == "stopped");
     assert_eq!((&ended["reason"], &ended["restarts"]), (&"the guest shut down".into(), &0.into()));
 
+    let webhook = HttpServer::start();
+    cluster.run(1, &["notify", "add", "webhook", &format!("{}/hook", webhook.url), "--on", "vm-failed"]).ends_with(0);
     let listener = TcpListener::bind(("127.0.0.1", free_published_port())).unwrap();
     let port = listener.local_addr().unwrap().port();
     let ran = create("late", "tiny", &["--publish", &format!("127.0.0.1:{port}:80")]).ends_with(8);
     assert!(ran.stderr.contains(&format!("127.0.0.1:{port}")), "{ran:?}");
     let vm = cluster.vm(1, "late").unwrap();
     assert_eq!((&vm["phase"], &vm["retrying"]), (&"failed".into(), &false.into()));
+    let notified: Value =
+        eventually("a notification", || serde_json::from_slice(&webhook.posts("/hook").pop()?.body).ok());
+    assert_eq!((&notified["topic"], &notified["vm"]), (&"vm-failed".into(), &"late".into()));
     for name in ["mule", "lamb", "late"] {
         cluster.run(1, &["vm", "delete", name]).ends_with(0);
     }

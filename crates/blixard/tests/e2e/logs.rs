@@ -1,6 +1,6 @@
 //! What nodes record without a server: `blixard logs`, and the figures of the last days.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blixard_core::NodeId;
@@ -87,8 +87,23 @@ fn logs_and_figures_need_no_leader_and_survive_a_crash() {
 }
 
 #[test]
+fn a_guest_cannot_flood_the_log() {
+    let cluster = Cluster::with_disk(Plan::fake(1));
+    cluster.run(1, &["vm", "create", "web", "--image", "disk"]).ends_with(0);
+    write_to_console(&cluster, 1, &"x\n".repeat(12_000));
+    let lines = eventually("a line after the skipped ones", || {
+        write_to_console(&cluster, 1, "later\n");
+        let lines = json_lines(&cluster.run(1, &["logs", "--vm", "web", "-o", "json"]).ends_with(0).stdout);
+        lines.iter().any(|line| line["message"] == "later").then_some(lines)
+    });
+    let stored = lines.iter().filter(|line| line["message"] == "x").count();
+    assert!((2900..9000).contains(&stored), "{stored} lines");
+    assert!(lines.iter().any(|line| line["fields"]["skipped_bytes"].is_string()));
+}
+
+#[test]
 fn collectors_get_the_lines_from_the_time_when_they_were_away() {
-    let (mut cluster, loki) = (Cluster::planned(Plan::fake(2)), HttpServer::start());
+    let (mut cluster, loki) = (Cluster::planned(Plan::fake(3)), HttpServer::start());
     let (syslog, token) = (TcpListener::bind("127.0.0.1:0").unwrap(), cluster.env.write("token", "Bearer abc\r\n"));
     loki.set_failing(true);
     let to_loki = format!("loki+{}", loki.url);
@@ -101,6 +116,17 @@ fn collectors_get_the_lines_from_the_time_when_they_were_away() {
         let text = std::io::read_to_string(syslog.accept().ok()?.0).unwrap();
         text.contains("Z node-2 blixard - - - ready ").then_some(())
     });
+    let datagrams = UdpSocket::bind("127.0.0.1:0").unwrap();
+    datagrams.set_nonblocking(true).unwrap();
+    cluster.spawn_with(3, &[], &[("BLIXARD_LOGS_FORWARD", &format!("syslog://{}", datagrams.local_addr().unwrap()))]);
+    let next_message = || {
+        let mut message = [0; 4096];
+        let length = datagrams.recv(&mut message).ok()?;
+        Some(String::from_utf8(message[..length].to_vec()).unwrap())
+    };
+    let is_ready = |message: &String| message.contains("Z node-3 blixard - - - ready ");
+    let message = eventually("the line of node 3", || std::iter::from_fn(next_message).find(is_ready));
+    assert!(message.starts_with("<30>1 ") && !message.contains('\n'), "{message}");
 
     eventually("a failure", || cluster.log(1).contains("failed to forward the log").then_some(()));
     loki.set_failing(false);

@@ -84,16 +84,18 @@ impl Drop for FollowedLog {
 pub(crate) fn write_to_console(cluster: &Cluster, through: usize, text: &str) {
     let (runtime, client) = cluster.client(through);
     let name = "web".parse().unwrap();
-    eventually(&format!("{text:?} on the console"), || {
+    // A node drops the unread input of a console that is closed.
+    let console = eventually(&format!("{text:?} on the console"), || {
         runtime.block_on(async {
             let mut console = client.vm_console(&name).await.ok()?;
             console.write_all(text.as_bytes()).await.ok()?;
-            console.flush().await.ok()
+            console.flush().await.ok().map(|()| console)
         })
     });
     eventually("the text in the log", || {
         cluster.run(through, &["vm", "logs", "web"]).stdout.contains(text).then_some(())
     });
+    drop(console);
     runtime.block_on(client.close());
 }
 
