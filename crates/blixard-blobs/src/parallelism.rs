@@ -9,6 +9,8 @@ use super::plan::WORKERS_PER_SOURCE;
 const STREAM_BYTES: u128 = 1 << 20;
 /// Round trips of data that the streams of a source can have in flight. A stream that loses a packet waits for two.
 const ROUND_TRIPS: u128 = 5;
+/// Lowest rate to prepare for, in bytes per second. The first requests are small, and two would not fill a long path.
+const RATE_MIN: u64 = 12 << 20;
 /// Maximum concurrent requests on one connection. Their windows fill the sender's buffer.
 const WORKERS_MAX: usize = 8;
 /// Bytes per second from which the thread that encrypts a connection may be the limit.
@@ -30,7 +32,8 @@ impl Parallelism {
         // Each connection keeps two threads busy: one decrypts, the other verifies and writes.
         let connections_max = (processors / 2).clamp(1, CONNECTIONS_MAX);
         let connections = count(u128::from(rate / CONNECTION_RATE) + 1).min(connections_max);
-        let streams = count(u128::from(rate) * round_trip.as_millis() * ROUND_TRIPS / 1000 / STREAM_BYTES);
+        let streams =
+            count(u128::from(rate.max(RATE_MIN)) * round_trip.as_millis() * ROUND_TRIPS / 1000 / STREAM_BYTES);
         let workers = streams.saturating_add(WORKERS_PER_SOURCE * connections).min(WORKERS_MAX * connections);
         Self { workers, connections }
     }
@@ -46,8 +49,8 @@ mod tests {
             let needed = Parallelism::needed(mib_per_s << 20, Duration::from_millis(round_trip_ms), processors);
             (needed.workers, needed.connections)
         };
-        assert_eq!(needed(0, 300, 32), (2, 1));
-        assert_eq!(needed(1, 50, 32), (2, 1));
+        assert_eq!(needed(0, 10, 32), (2, 1));
+        assert_eq!(needed(0, 50, 32), (5, 1));
         assert_eq!(needed(20, 50, 32), (7, 1));
         assert_eq!(needed(100, 300, 32), (8, 1));
         assert_eq!(needed(110, 0, 32), (2, 1));

@@ -23,6 +23,11 @@ impl LossAllowance {
         self.bytes = (self.bytes + bytes * PERCENT / 100).min(SAVED_BYTES_MAX);
     }
 
+    /// Returns true while losses are frequent, and shortly after a burst of them.
+    pub(super) fn is_low(&self) -> bool {
+        self.bytes < SAVED_BYTES_MAX / 2
+    }
+
     /// Deducts a lost packet. Returns false when the allowance is used up.
     pub(super) fn covers(&mut self, lost_bytes: u64) -> bool {
         let is_covered = lost_bytes <= self.bytes;

@@ -3,8 +3,8 @@
 //! Long paths use BBR, which measures their capacity. CUBIC would take each lost packet for congestion, and fill
 //! every buffer on the way. On short paths the CPU is the limit, and CUBIC needs less of it.
 //!
-//! For bulk data, two corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), and its window
-//! shrinks when packets queue up on the path (`queue_limit.rs`).
+//! For bulk data, three corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), its window
+//! shrinks when packets queue up on the path (`queue_limit.rs`), and it lowers its estimate only on a full path.
 
 mod loss_allowance;
 mod queue_limit;
@@ -50,6 +50,16 @@ struct Bulk {
     queue: QueueLimit,
 }
 
+impl Bulk {
+    /// Returns true if a queue or losses show that the path limits the rate.
+    ///
+    /// BBR in noq-proto 1.4 remembers the capacity for only two round trips. After each slower moment it would keep the
+    /// lower rate for seconds, until its next probe. It does not do so when the application is said to be the limit.
+    fn is_path_full(&self) -> bool {
+        self.queue.fills_path() || self.losses.is_low()
+    }
+}
+
 /// BBR, replaced by CUBIC when the path turns out to be short.
 #[derive(Debug)]
 struct Chosen {
@@ -93,7 +103,8 @@ impl Controller for Chosen {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
-        self.controller.on_end_acks(now, in_flight, app_limited, largest);
+        let has_room = self.bulk.is_some_and(|bulk| !bulk.is_path_full());
+        self.controller.on_end_acks(now, in_flight, app_limited || has_room, largest);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persists: bool, is_ecn: bool, lost: u64, last: u64) {
@@ -179,6 +190,20 @@ mod tests {
         chosen.choose(now, Duration::ZERO);
         assert!(uses::<Cubic>(&chosen));
         assert_eq!(chosen.window(), 1 << 20);
+    }
+
+    #[test]
+    fn a_queue_or_a_burst_of_losses_shows_a_full_path() {
+        let epoch = Instant::now();
+        let is_full = |round_trip_ms: u64, lost_packets: usize| {
+            let mut bulk = Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) };
+            for ms in [50, round_trip_ms] {
+                bulk.queue.acknowledged(epoch + Duration::from_millis(ms), epoch, 1452);
+            }
+            assert!((0..lost_packets).all(|_| bulk.losses.covers(1452)));
+            bulk.is_path_full()
+        };
+        assert_eq!([is_full(55, 2), is_full(70, 0), is_full(50, 12)], [false, true, true]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@
 //!
 //! The base round trip is the shortest of the last two periods. It rises when other programs keep the buffer full, so a
 //! transfer does not yield to them for longer than that. It does not rise with this endpoint's own queue: all its paths
-//! send much less at the start of each period, which empties the queue.
+//! that see one send much less at the start of each period, which empties it.
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,8 @@ const DRAIN_ROUNDS: u32 = 3;
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 /// Divisor of the bytes in flight during that time.
 const DRAIN_DIVISOR: u64 = 4;
+/// Divisor of the base round trip. A delay above the result shows a queue.
+const QUEUE_DIVISOR: u32 = 4;
 /// Smallest allowed queueing delay. Shorter delays also come from busy processors and radio links.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 /// Growth of the limit in each round trip, about two packets. It evens out the shares of several connections.
@@ -38,6 +40,8 @@ pub(super) struct QueueLimit {
     /// Bytes of the last round trip outside of the draining.
     round_bytes: u64,
     is_draining: bool,
+    /// True if the last acknowledged packet has waited in a queue.
+    has_queue: bool,
 }
 
 /// Acknowledgements of one round trip. It ends when a packet is acknowledged that was sent after its start.
@@ -66,6 +70,7 @@ impl QueueLimit {
             limit_bytes: f64::INFINITY,
             round_bytes: u64::MAX,
             is_draining: false,
+            has_queue: false,
         }
     }
 
@@ -75,17 +80,24 @@ impl QueueLimit {
         bytes.max(WINDOW_BYTES_MIN)
     }
 
+    /// Returns true if packets are sent at least as fast as the path delivers them.
+    pub(super) fn fills_path(&self) -> bool {
+        self.has_queue && !self.is_draining
+    }
+
     pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64) {
         let round_trip = now.saturating_duration_since(sent).max(Duration::from_micros(1));
         let age_ms = now.saturating_duration_since(self.epoch).as_millis();
         let (period, offset_ms) = (age_ms / PERIOD.as_millis(), age_ms % PERIOD.as_millis());
         if period != self.period {
             (self.period, self.shortest) = (period, [Duration::MAX, self.shortest[0]]);
+            self.is_draining = self.has_queue;
         }
         self.shortest[0] = self.shortest[0].min(round_trip);
         let base = self.shortest[0].min(self.shortest[1]);
         let target = base + (base / 2).max(DELAY_MIN);
-        self.is_draining = offset_ms < (target * DRAIN_ROUNDS).min(DRAIN_MAX).as_millis();
+        self.is_draining &= offset_ms < (target * DRAIN_ROUNDS).min(DRAIN_MAX).as_millis();
+        self.has_queue = round_trip > base + base / QUEUE_DIVISOR;
         self.round.shortest = self.round.shortest.min(round_trip);
         self.round.bytes += bytes;
         if sent < self.round.start {
@@ -152,6 +164,21 @@ mod tests {
             assert!(delivered.iter().sum::<u64>() > 57_000, "{delivered:?}");
             assert!(delivered.iter().all(|packets| packets * senders as u64 > 30_000), "{delivered:?}");
         }
+    }
+
+    #[test]
+    fn only_a_path_with_a_queue_drains() {
+        let epoch = Instant::now();
+        let drains = |delay_ms| {
+            let mut limit = QueueLimit::new(epoch);
+            for now in 100..8010 {
+                let round_trip = if now < 1000 { BASE_MS } else { BASE_MS + delay_ms };
+                let [now, sent] = [now, now - round_trip].map(|ms| epoch + Duration::from_millis(ms));
+                limit.acknowledged(now, sent, PACKET_BYTES);
+            }
+            limit.window() < BASE_MS * PACKET_BYTES
+        };
+        assert_eq!([drains(5), drains(20)], [false, true]);
     }
 
     #[test]
