@@ -38,11 +38,6 @@ impl SecretKey {
         Self(iroh::SecretKey::from_bytes(&blake3::derive_key(purpose, secret)))
     }
 
-    /// Returns the Ed25519 signature of a message.
-    pub fn sign(&self, message: &[u8]) -> [u8; 64] {
-        self.0.sign(message).to_bytes()
-    }
-
     /// Public half of the key.
     pub fn id(&self) -> EndpointId {
         EndpointId(*self.0.public().as_bytes())

@@ -14,7 +14,6 @@ use hypervisor::{BaseDisk, Boot, Equipment, InspectError, LaunchSpec, LazyBase, 
 use crate::lazy::LazyDisks;
 use blixard_api::ssh;
 use blixard_blobs::Images;
-use blixard_transport::SecretKey;
 
 /// Numbers that identify a launch of a vm.
 #[derive(Debug, Clone, Copy)]
@@ -133,14 +132,14 @@ pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, Equipment
     equipment.uefi = mode.firmware == Firmware::Uefi;
     equipment.cdrom = mode.cdrom;
     equipment.screen = mode.cdrom || options.screen;
-    equipment.login_authority = login_authority(state, &vm).map(|key| ssh::public_key(key.id()));
+    equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key());
     Some((vm, equipment))
 }
 
 /// Returns the key that signs logins to a vm's guest, unless its user has turned them off.
-pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<SecretKey> {
+pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<ssh::Authority> {
     let secret = state.documents_secret.as_ref().filter(|_| !state.options_of(vm).no_login)?;
-    Some(SecretKey::derive("blixard ssh authority 1", &[&secret.0[..], &vm.id.0].concat()))
+    Some(ssh::Authority::derive(&[&secret.0[..], &vm.id.0].concat()))
 }
 
 /// Finds out how a complete and inspected image boots.

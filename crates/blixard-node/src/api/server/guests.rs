@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use blixard_api::headers::TUNNEL_UPGRADE;
-use blixard_api::{AdjustedView, Fault, FaultKind, LogIn, LoginView, ssh};
+use blixard_api::{AdjustedView, Fault, FaultKind, LogIn, LoginView};
 use blixard_core::{VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use http::{StatusCode, header};
@@ -99,5 +99,5 @@ pub(super) async fn log_in(
     getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     tracing::info!(client = %client.short(), vm = %name, "signed a login to a guest");
     let (holder, end) = (format!("blixard client {client}"), clock::now().plus_ms(CERTIFICATE_MS));
-    Ok(Json(LoginView { certificate: ssh::certificate(&authority, request.key, &holder, end, nonce) }))
+    Ok(Json(LoginView { certificate: authority.certificate(request.key, &holder, end, nonce) }))
 }
