@@ -2,6 +2,9 @@
 //! bare QEMU and under libvirt.
 //!
 //! Both comparators start ssh at the moment at which the console says that the guest is ready, which no user can beat.
+//!
+//! An emulated boot varies by seconds, with or without Blixard. So the goal is judged without the guest's own uptime at
+//! the end of its boot.
 
 use super::Request;
 use super::access::PlainSsh;
@@ -10,6 +13,7 @@ use super::samples::{Goal, Results, Samples};
 use crate::cluster::{Cluster, JoinMode};
 use crate::{guest, process};
 use anyhow::{Context, Result, ensure};
+use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -22,6 +26,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let [mut own, mut bare, mut libvirt, mut over] =
         ["`blixard run`", "bare QEMU and ssh", "`virt-install --import` and ssh", "`blixard run` minus bare QEMU"]
             .map(|what| Samples::of(what, "ms"));
+    let mut outside = Samples::of("the same, without the guests' uptimes", "ms");
     let has_libvirt =
         process::find("virt-install").is_some() && process::output(Command::new("virsh").arg("list")).is_ok();
     if !has_libvirt {
@@ -39,25 +44,38 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         process::output(&mut cluster.command_to(1, &create))?;
         let own_ms = elapsed_ms(started);
         let qemu = Qemu::of(&cluster)?;
+        let own_uptime_ms = cluster.ask(1, &["vm", "logs", VM])?.lines().find_map(uptime_ms);
         cluster.ask(1, &["vm", "delete", VM])?;
 
         let started = Instant::now();
         let mut console = OutputReader::start(qemu.command())?;
-        console.wait_for("the guest's ready line", request, |line| line == guest::READY)?;
+        let bare_uptime_ms = Cell::new(None);
+        console.wait_for("the guest's ready line", request, |line| {
+            bare_uptime_ms.update(|known| known.or(uptime_ms(line)));
+            line == guest::READY
+        })?;
         process::output(&mut ssh.exec("true"))?;
         let bare_ms = elapsed_ms(started);
         drop(console);
         own.add(own_ms);
         bare.add(bare_ms);
         over.add(own_ms - bare_ms);
+        let uptimes_ms = own_uptime_ms.zip(bare_uptime_ms.get()).context("a guest printed no uptime")?;
+        outside.add((own_ms - uptimes_ms.0) - (bare_ms - uptimes_ms.1));
         if has_libvirt {
             libvirt.add(with_libvirt(&mut cluster, &ssh, &qemu)?);
         }
-        println!("bench: run {run}: {}", Samples::newest_values(&[&own, &bare, &libvirt]));
+        println!("bench: run {run}: {}", Samples::newest_values(&[&own, &bare, &libvirt, &outside]));
     }
     cluster.shut_down()?;
-    let goals = Goal::at_most("extra time of `blixard run`, median", over.median(), GOAL_MS).into_iter().collect();
-    Ok(Results { all: vec![own, bare, libvirt, over], goals })
+    let goals = Goal::at_most("extra time of `blixard run`, median", outside.median(), GOAL_MS).into_iter().collect();
+    Ok(Results { all: vec![own, bare, libvirt, over, outside], goals })
+}
+
+/// Reads the console line with the guest's uptime.
+fn uptime_ms(line: &str) -> Option<f64> {
+    let seconds: f64 = line.trim().strip_prefix("blixard-guest: uptime ")?.strip_suffix(" s")?.parse().ok()?;
+    Some(seconds * 1000.0)
 }
 
 /// Returns the milliseconds until the guest answers in a transient domain.
