@@ -131,17 +131,17 @@ async fn a_route_through_two_members_is_found_and_replaced_by_a_direct_path() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_search_starts_for_a_member_that_has_answered() {
-    let (caller, dialled, third) =
-        (echo(&["127.0.0.1:0"]).await, echo(&["127.0.0.1:0"]).await, echo(&["127.0.0.1:0"]).await);
-    connect_members(&[&caller, &dialled, &third]);
-    let sought = tokio::spawn(caller.inner.hops.clone().wait_for_route(dialled.id()));
-    let connection = reach(&caller, &dialled).await;
+    let (seeker, member) = (echo(&["127.0.0.1:0"]).await, echo(&["127.0.0.1:0"]).await);
+    connect_members(&[&seeker, &member]);
+    // The wait begins before the connection and ends after it, however slow the host is.
+    let mut sought = std::pin::pin!(seeker.inner.hops.clone().wait_for_route(member.id()));
+    assert!(futures::poll!(&mut sought).is_pending());
+    // A slow dial of the seeker would start a search of its own.
+    let connection = reach(&member, &seeker).await;
     assert!(echoes(&connection, b"hello").await);
-    connection.close(0u32.into(), b"done");
-    drop(connection);
-    assert!(!timeout(TIMEOUT, sought).await.unwrap().unwrap());
-    assert!(caller.inner.hops.shared.searches.lock().unwrap().is_empty(), "a search is running");
-    for transport in [caller, dialled, third] {
-        transport.close().await;
-    }
+    seeker.inner.monitor.with(member.id()).iter().for_each(|open| open.close(0u32.into(), b"done"));
+    assert!(!timeout(TIMEOUT, sought).await.unwrap());
+    assert!(seeker.inner.hops.shared.searches.lock().unwrap().is_empty(), "a search has started");
+    seeker.close().await;
+    member.close().await;
 }
