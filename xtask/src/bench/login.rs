@@ -3,8 +3,8 @@
 //!
 //! Both comparators start ssh at the moment at which the console says that the guest is ready, which no user can beat.
 //!
-//! An emulated boot varies by seconds, with or without Blixard. So the goal is judged without the guest's own uptime at
-//! the end of its boot.
+//! An emulated boot varies by seconds, with or without Blixard. So the difference is also shown without the guest's own
+//! uptime at the end of its boot.
 
 use super::Request;
 use super::access::PlainSsh;
@@ -68,7 +68,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         println!("bench: run {run}: {}", Samples::newest_values(&[&own, &bare, &libvirt, &outside]));
     }
     cluster.shut_down()?;
-    let goals = Goal::at_most("extra time of `blixard run`, median", outside.median(), GOAL_MS).into_iter().collect();
+    let goals = Goal::at_most("extra time of `blixard run`, median", over.median(), GOAL_MS).into_iter().collect();
     Ok(Results { all: vec![own, bare, libvirt, over, outside], goals })
 }
 
