@@ -2,16 +2,22 @@
 //!
 //! Each vm has an authority, whose key the nodes derive from the cluster's secret. The guest trusts it for logins as
 //! root. A node signs the key of each client that may operate the vm, so guests need no list of clients.
+//!
+//! All keys use ECDSA, because OpenSSH verifies Ed25519 with slow code: each signature takes more than a tenth of a
+//! second in an emulated guest, and a login has several.
 
-use blixard_core::{EndpointId, UnixMs};
-use blixard_transport::SecretKey;
+use std::fmt;
+use std::str::FromStr;
+
+use blixard_core::UnixMs;
 use data_encoding::BASE64;
 use p256::ecdsa::signature::Signer;
-use p256::ecdsa::{Signature, SigningKey};
+use p256::ecdsa::{Signature, SigningKey, VerifyingKey};
 
-const KEY_TYPE: &str = "ssh-ed25519";
-const AUTHORITY_TYPE: &str = "ecdsa-sha2-nistp256";
-const CERTIFICATE_TYPE: &str = "ssh-ed25519-cert-v01@openssh.com";
+const KEY_TYPE: &str = "ecdsa-sha2-nistp256";
+const CERTIFICATE_TYPE: &str = "ecdsa-sha2-nistp256-cert-v01@openssh.com";
+/// Length of a public key as an uncompressed point of the curve.
+const POINT_BYTES: usize = 65;
 /// Type of a certificate for users, as opposed to hosts.
 const FOR_USER: u32 = 1;
 /// Rights of an ordinary login, in the sorted order that the format requires.
@@ -26,10 +32,6 @@ fn strings(fields: &[&[u8]]) -> Vec<u8> {
     fields.iter().flat_map(|field| [&(field.len() as u32).to_be_bytes(), *field].concat()).collect()
 }
 
-fn key_blob(key: EndpointId) -> Vec<u8> {
-    strings(&[KEY_TYPE.as_bytes(), &key.0])
-}
-
 /// Encodes an unsigned number as SSH does: in the fewest bytes of two's complement.
 fn integer(big_endian: &[u8]) -> Vec<u8> {
     let mut bytes: Vec<u8> = big_endian.iter().copied().skip_while(|byte| *byte == 0).collect();
@@ -39,30 +41,59 @@ fn integer(big_endian: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the content of a private key file without a passphrase.
-pub fn private_key(key: &SecretKey) -> String {
-    let public = key.id();
-    // The section begins with two equal numbers, which show that it was decrypted correctly.
-    let mut section = [&[0; 8][..], &key_blob(public), &strings(&[&[key.to_bytes(), public.0].concat(), b""])].concat();
-    let padding = section.len().next_multiple_of(8) - section.len();
-    section.extend((1..).take(padding));
-    let (cipher, count) = (strings(&[b"none", b"none", b""]), 1_u32.to_be_bytes());
-    let file = [&b"openssh-key-v1\0"[..], &cipher, &count, &strings(&[&key_blob(public), &section])].concat();
-    let label = "OPENSSH PRIVATE KEY";
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(&file))
+/// A public key. Its text is a line of `authorized_keys`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PublicKey(VerifyingKey);
+
+impl PublicKey {
+    fn fields(&self) -> Vec<u8> {
+        strings(&[b"nistp256", self.0.to_sec1_point(false).as_bytes()])
+    }
+
+    fn blob(&self) -> Vec<u8> {
+        [strings(&[KEY_TYPE.as_bytes()]), self.fields()].concat()
+    }
 }
 
-/// Key that signs the certificates for one vm.
-///
-/// It uses ECDSA, because OpenSSH verifies Ed25519 with slow code, and does so several times for each login. That takes
-/// half a second in an emulated guest.
-#[derive(Debug)]
-pub struct Authority(SigningKey);
+impl fmt::Display for PublicKey {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{KEY_TYPE} {}", BASE64.encode(&self.blob()))
+    }
+}
 
-impl Authority {
-    /// Derives the key from a secret. The same secret gives the same key.
-    pub fn derive(secret: &[u8]) -> Self {
-        let mut stream = blake3::Hasher::new_derive_key("blixard ssh authority 1").update(secret).finalize_xof();
+impl FromStr for PublicKey {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let read = || {
+            let mut words = text.split_whitespace();
+            words.next().filter(|kind| *kind == KEY_TYPE)?;
+            let blob = BASE64.decode(words.next()?.as_bytes()).ok()?;
+            let key = Self(VerifyingKey::from_sec1_bytes(blob.last_chunk::<POINT_BYTES>()?).ok()?);
+            (key.blob() == blob).then_some(key)
+        };
+        read()
+            .ok_or_else(|| format!("expected a public key of the type {KEY_TYPE}, as `ssh-keygen -t ecdsa` writes it"))
+    }
+}
+
+/// A private key: that of a client, or the authority of a vm.
+#[derive(Debug)]
+pub struct Key(SigningKey);
+
+impl Key {
+    /// Derives the authority of a vm from a secret.
+    pub fn of_authority(secret: &[u8]) -> Self {
+        Self::derive("blixard ssh authority 1", secret)
+    }
+
+    /// Derives the key with which a client logs in from a secret.
+    pub fn of_client(secret: &[u8]) -> Self {
+        Self::derive("blixard ssh key 1", secret)
+    }
+
+    fn derive(purpose: &str, secret: &[u8]) -> Self {
+        let mut stream = blake3::Hasher::new_derive_key(purpose).update(secret).finalize_xof();
         // One of four billion numbers is too large for a key.
         loop {
             let mut number = [0; 32];
@@ -73,32 +104,42 @@ impl Authority {
         }
     }
 
-    fn blob(&self) -> Vec<u8> {
-        strings(&[AUTHORITY_TYPE.as_bytes(), b"nistp256", self.0.verifying_key().to_sec1_point(false).as_bytes()])
+    /// Returns the public half.
+    pub fn public_key(&self) -> PublicKey {
+        PublicKey(*self.0.verifying_key())
     }
 
-    /// Returns the public key as in `authorized_keys`.
-    pub fn public_key(&self) -> String {
-        format!("{AUTHORITY_TYPE} {}", BASE64.encode(&self.blob()))
+    /// Returns the content of a private key file without a passphrase.
+    pub fn private_file(&self) -> String {
+        let public = self.public_key().blob();
+        // The section begins with two equal numbers, which show that it was decrypted correctly.
+        let mut section = [&[0; 8][..], &public, &strings(&[&integer(&self.0.to_bytes()), b""])].concat();
+        let padding = section.len().next_multiple_of(8) - section.len();
+        section.extend((1..).take(padding));
+        let (cipher, count) = (strings(&[b"none", b"none", b""]), 1_u32.to_be_bytes());
+        let file = [&b"openssh-key-v1\0"[..], &cipher, &count, &strings(&[&public, &section])].concat();
+        let label = "OPENSSH PRIVATE KEY";
+        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(&file))
     }
 
     /// Returns a certificate with which `key` logs in as [`USER`] until `end`. The guest's sshd logs the `name`.
-    pub fn certificate(&self, key: EndpointId, name: &str, end: UnixMs, nonce: [u8; 32]) -> String {
+    pub fn certificate(&self, key: PublicKey, name: &str, end: UnixMs, nonce: [u8; 32]) -> String {
         let extensions: Vec<u8> = EXTENSIONS.iter().flat_map(|name| strings(&[name.as_bytes(), b""])).collect();
         let (serial, begin_s) = (0_u64.to_be_bytes(), 0_u64.to_be_bytes());
         let mut content = [
-            &strings(&[CERTIFICATE_TYPE.as_bytes(), &nonce, &key.0])[..],
+            &strings(&[CERTIFICATE_TYPE.as_bytes(), &nonce])[..],
+            &key.fields(),
             &serial,
             &FOR_USER.to_be_bytes(),
             &strings(&[name.as_bytes(), &strings(&[USER.as_bytes()])]),
             &begin_s,
             &(end.0 / 1000).to_be_bytes(),
-            &strings(&[b"", &extensions, b"", &self.blob()]),
+            &strings(&[b"", &extensions, b"", &self.public_key().blob()]),
         ]
         .concat();
         let signature: Signature = self.0.sign(&content);
         let (r, s) = signature.split_bytes();
-        content.extend(strings(&[&strings(&[AUTHORITY_TYPE.as_bytes(), &strings(&[&integer(&r), &integer(&s)])])]));
+        content.extend(strings(&[&strings(&[KEY_TYPE.as_bytes(), &strings(&[&integer(&r), &integer(&s)])])]));
         format!("{CERTIFICATE_TYPE} {}", BASE64.encode(&content))
     }
 }
@@ -120,17 +161,39 @@ mod tests {
 
     #[test]
     fn openssh_reads_the_keys_and_verifies_the_certificate() {
-        let (authority, key) = (Authority::derive(b"secret"), SecretKey::generate());
-        let public = format!("ssh-ed25519 {}\n", BASE64.encode(&key_blob(key.id())));
-        assert_eq!(keygen("-y", &private_key(&key)).unwrap(), public);
-        let signed = authority.certificate(key.id(), "ada", UnixMs(86_400_000), [7; 32]);
+        let (authority, key) = (Key::of_authority(b"secret"), Key::of_client(b"secret"));
+        assert_eq!(keygen("-y", &key.private_file()).unwrap().parse(), Ok(key.public_key()));
+        let signed = authority.certificate(key.public_key(), "ada", UnixMs(86_400_000), [7; 32]);
         let shown = keygen("-L", &signed).unwrap();
-        let signer = keygen("-l", &Authority::derive(b"secret").public_key()).unwrap();
-        let signer = format!("Signing CA: ECDSA {}", signer.split(' ').nth(1).unwrap());
-        for expected in ["user certificate", &signer, "Key ID: \"ada\"", "before 1970-01-02T00:00:00", " root\n"] {
+        let fingerprint = |key: &Key| {
+            let line = keygen("-l", &key.public_key().to_string()).unwrap();
+            line.split(' ').nth(1).unwrap().to_owned()
+        };
+        let signer = format!("Signing CA: ECDSA {}", fingerprint(&authority));
+        let holder = format!("Public key: ECDSA-CERT {}", fingerprint(&key));
+        for expected in ["user certificate", &signer, &holder, "ID: \"ada\"", "before 1970-01-02T00:00:00", " root\n"] {
             assert!(shown.contains(expected), "{expected} is missing in {shown}");
         }
-        assert_ne!(authority.public_key(), Authority::derive(b"other").public_key());
+    }
+
+    #[test]
+    fn the_authority_that_guests_trust_never_changes() {
+        // Computed with other implementations of BLAKE3 and of the curve.
+        let expected = "ecdsa-sha2-nistp256 AAAAE2VjZHNhLXNoYTItbmlzdHAyNTYAAAAIbmlzdHAyNTYAAABBBOarzNF6+TUnF6jqbq\
+                        DWj6SDZowLTbpCRMwqndclFbVEnVfSF/8BB2KUpGBbDX50DnzyHJAdEoAdrxgK0+NIZLg=";
+        assert_eq!(Key::of_authority(b"secret").public_key().to_string(), expected);
+    }
+
+    #[test]
+    fn only_complete_keys_of_the_curve_are_read() {
+        let key = Key::of_client(b"secret").public_key();
+        assert_eq!(format!("{key} ada@laptop\r\n").parse(), Ok(key));
+        let (blob, mut off_curve) = (key.blob(), key.blob());
+        *off_curve.last_mut().unwrap() ^= 1;
+        let damaged = [&blob[1..], &blob[..9], &off_curve].map(|blob| format!("{KEY_TYPE} {}", BASE64.encode(blob)));
+        for text in damaged.into_iter().chain([String::new(), key.to_string().replace(KEY_TYPE, "ssh-ed25519")]) {
+            assert!(text.parse::<PublicKey>().unwrap_err().contains("ssh-keygen -t ecdsa"), "{text}");
+        }
     }
 
     #[test]

@@ -33,11 +33,6 @@ impl SecretKey {
         Self(iroh::SecretKey::generate())
     }
 
-    /// Derives a key for one purpose from a secret. The same inputs give the same key.
-    pub fn derive(purpose: &str, secret: &[u8]) -> Self {
-        Self(iroh::SecretKey::from_bytes(&blake3::derive_key(purpose, secret)))
-    }
-
     /// Public half of the key.
     pub fn id(&self) -> EndpointId {
         EndpointId(*self.0.public().as_bytes())

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::{BootMode, EndpointId, GuestSize};
+use blixard_core::{BootMode, GuestSize};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -33,8 +33,8 @@ pub struct AdjustedView {
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogIn {
-    /// Public Ed25519 key with which ssh logs in.
-    pub key: EndpointId,
+    /// Public key with which ssh logs in, as a line of `authorized_keys`. Its type must be `ecdsa-sha2-nistp256`.
+    pub key: String,
 }
 
 /// Certificate that logs in to a guest as root.

@@ -132,14 +132,14 @@ pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, Equipment
     equipment.uefi = mode.firmware == Firmware::Uefi;
     equipment.cdrom = mode.cdrom;
     equipment.screen = mode.cdrom || options.screen;
-    equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key());
+    equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key().to_string());
     Some((vm, equipment))
 }
 
 /// Returns the key that signs logins to a vm's guest, unless its user has turned them off.
-pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<ssh::Authority> {
+pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<ssh::Key> {
     let secret = state.documents_secret.as_ref().filter(|_| !state.options_of(vm).no_login)?;
-    Some(ssh::Authority::derive(&[&secret.0[..], &vm.id.0].concat()))
+    Some(ssh::Key::of_authority(&[&secret.0[..], &vm.id.0].concat()))
 }
 
 /// Finds out how a complete and inspected image boots.

@@ -13,7 +13,7 @@ use anyhow::{Context, bail};
 use blixard_api::user::UserState;
 use blixard_api::{Client, LogIn, ssh};
 use blixard_core::{VmName, VmPhase};
-use blixard_node::transport::{SecretKey, write_private};
+use blixard_node::transport::write_private;
 use clap::Args;
 
 use super::super::connect::NodeAddress;
@@ -133,9 +133,9 @@ fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
 }
 
 async fn log_in(client: &Client, folder: &Path, vm: &VmName) -> anyhow::Result<()> {
-    let key = SecretKey::derive("blixard ssh key 1", &UserState::locate()?.client_key()?.to_bytes());
-    let login = client.log_in(vm, &LogIn { key: key.id() }).await?;
-    let (path, content) = (folder.join("key"), ssh::private_key(&key));
+    let key = ssh::Key::of_client(&UserState::locate()?.client_key()?.to_bytes());
+    let login = client.log_in(vm, &LogIn { key: key.public_key().to_string() }).await?;
+    let (path, content) = (folder.join("key"), key.private_file());
     if std::fs::read_to_string(&path).ok().as_ref() != Some(&content) {
         write_private(&path, content.as_bytes())?;
     }
