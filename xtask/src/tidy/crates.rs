@@ -7,6 +7,8 @@ use toml::{Table, Value};
 
 /// Each crate of the workspace with the crates that it may use. Every crate must be in this list.
 const CRATES: &[(&str, &[&str])] = &[
+    // Only openraft uses it.
+    ("base2histogram", &[]),
     ("blixard-core", &[]),
     ("blixard-hypervisor", &["blixard-core"]),
     ("blixard-runtime", &["blixard-core"]),

@@ -99,6 +99,17 @@ fn the_log_format_can_be_json() {
 }
 
 #[test]
+fn a_new_node_has_no_large_tables() {
+    let env = TestEnv::new();
+    let node = env.node();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.child.id())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let kib: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
+    // The published base2histogram adds 24 MiB to about 12.
+    assert!(kib < 28 << 10, "{kib} KiB; is the patch of base2histogram in use?");
+}
+
+#[test]
 fn the_node_sends_readiness_and_watchdog_messages_to_systemd() {
     let env = TestEnv::new();
     let path = env.path("notify");
