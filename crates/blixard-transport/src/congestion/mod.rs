@@ -22,6 +22,10 @@ use queue_limit::QueueLimit;
 /// A path counts as short when its shortest round trip is below this time.
 const NEAR: Duration = Duration::from_millis(2);
 
+/// First window of bulk data, about 32 packets in place of 10. It saves almost two round trips of each transfer. The
+/// packets are paced, and a link of 10 Mbit/s sends them in 40 ms.
+const BULK_WINDOW_BYTES: u64 = 48_000;
+
 /// Creates the controller of each path.
 #[derive(Debug, Default)]
 pub(super) struct ByDistance {
@@ -37,7 +41,11 @@ impl ByDistance {
 
 impl ControllerFactory for ByDistance {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        let controller = Arc::new(Bbr3Config::default()).build(now, mtu);
+        let mut config = Bbr3Config::default();
+        if self.bulk_epoch.is_some() {
+            config.initial_window(BULK_WINDOW_BYTES);
+        }
+        let controller = Arc::new(config).build(now, mtu);
         let bulk = self.bulk_epoch.map(|epoch| Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) });
         Box::new(Chosen { controller, is_near: false, mtu, bulk })
     }
@@ -55,9 +63,15 @@ impl Bulk {
     ///
     /// BBR in noq-proto 1.4 remembers the capacity for only two round trips. After each slower moment it would keep the
     /// lower rate for seconds, until its next probe. It does not do so when the application is said to be the limit.
-    fn is_path_full(&self) -> bool {
-        self.queue.fills_path() || self.losses.is_low()
+    fn is_path_full(&self, bbr: &ControllerMetrics) -> bool {
+        (self.queue.fills_path() && !empties_queue(bbr)) || self.losses.is_low()
     }
+}
+
+/// Returns true while BBR sends slower than its estimate on purpose, to empty the queue of its own probe.
+fn empties_queue(bbr: &ControllerMetrics) -> bool {
+    // It sends at 99 % of the estimate otherwise, and at 89 % then. The estimate is in bits per second.
+    bbr.pacing_rate.zip(bbr.bandwidth_estimate).is_some_and(|(bytes, estimate)| bytes < estimate / 8 / 20 * 19)
 }
 
 /// BBR, replaced by CUBIC when the path turns out to be short.
@@ -103,7 +117,7 @@ impl Controller for Chosen {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
-        let has_room = self.bulk.is_some_and(|bulk| !bulk.is_path_full());
+        let has_room = self.bulk.is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
         self.controller.on_end_acks(now, in_flight, app_limited || has_room, largest);
     }
 
@@ -182,6 +196,13 @@ mod tests {
     }
 
     #[test]
+    fn only_bulk_data_begins_with_a_larger_window() {
+        let window = |factory: ByDistance| Arc::new(factory).build(Instant::now(), 1452).window();
+        assert_eq!(window(ByDistance::for_bulk()), 48_000);
+        assert!(window(ByDistance::default()) < 15_000);
+    }
+
+    #[test]
     fn cubic_begins_with_the_window_of_bbr() {
         let (now, mut config) = (Instant::now(), Bbr3Config::default());
         config.initial_window(1 << 20);
@@ -192,18 +213,61 @@ mod tests {
         assert_eq!(chosen.window(), 1 << 20);
     }
 
+    /// Reports a fixed pacing rate, and records whether the application was said to be the limit.
+    #[derive(Debug, Clone)]
+    struct Recorder {
+        pacing_percent: u64,
+        app_limited: Option<bool>,
+    }
+
+    impl Controller for Recorder {
+        fn on_end_acks(&mut self, _: Instant, _: u64, app_limited: bool, _: Option<u64>) {
+            self.app_limited = Some(app_limited);
+        }
+
+        fn metrics(&self) -> ControllerMetrics {
+            let mut metrics = ControllerMetrics::default();
+            (metrics.pacing_rate, metrics.bandwidth_estimate) = (Some(self.pacing_percent * 1000), Some(800_000));
+            metrics
+        }
+
+        fn on_congestion_event(&mut self, _: Instant, _: Instant, _: bool, _: bool, _: u64, _: u64) {}
+
+        fn on_mtu_update(&mut self, _: u16) {}
+
+        fn window(&self) -> u64 {
+            BULK_WINDOW_BYTES
+        }
+
+        fn initial_window(&self) -> u64 {
+            BULK_WINDOW_BYTES
+        }
+
+        fn clone_box(&self) -> Box<dyn Controller> {
+            Box::new(self.clone())
+        }
+
+        fn into_any(self: Box<Self>) -> Box<dyn Any> {
+            self
+        }
+    }
+
     #[test]
-    fn a_queue_or_a_burst_of_losses_shows_a_full_path() {
+    fn bbr_may_lower_its_estimate_only_on_a_full_path() {
         let epoch = Instant::now();
-        let is_full = |round_trip_ms: u64, lost_packets: usize| {
+        let may_lower = |(round_trip_ms, lost_packets, pacing_percent): (u64, u64, u64)| {
             let mut bulk = Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) };
             for ms in [50, round_trip_ms] {
                 bulk.queue.acknowledged(epoch + Duration::from_millis(ms), epoch, 1452);
             }
-            assert!((0..lost_packets).all(|_| bulk.losses.covers(1452)));
-            bulk.is_path_full()
+            let controller = Box::new(Recorder { pacing_percent, app_limited: None });
+            let mut chosen = Chosen { controller, is_near: false, mtu: 1452, bulk: Some(bulk) };
+            (0..lost_packets).for_each(|number| chosen.on_packet_lost(1452, number, epoch));
+            chosen.on_end_acks(epoch, 0, false, Some(0));
+            !chosen.controller.into_any().downcast::<Recorder>().unwrap().app_limited.unwrap()
         };
-        assert_eq!([is_full(55, 2), is_full(70, 0), is_full(50, 12)], [false, true, true]);
+        let cases = [(55, 2, 99), (70, 0, 99), (70, 0, 89), (50, 12, 89)];
+        assert_eq!(cases.map(may_lower), [false, true, false, true]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
