@@ -16,6 +16,7 @@ mod record;
 mod relays;
 mod services;
 mod signals;
+mod standing_connections;
 mod tasks;
 mod upkeep;
 mod watchdog;

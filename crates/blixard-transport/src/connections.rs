@@ -1,24 +1,23 @@
 //! Shared connections to peers: one per peer and protocol, however many callers ask for it, with backoff after a
-//! failure.
+//! failure. Unused connections end, because their keep-alive packets cost processor time.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
 use iroh::address_lookup::MemoryLookup;
-use iroh::endpoint::{ConnectError as DialError, ConnectingError};
-use iroh::endpoint::{Connection, ConnectionError};
+use iroh::endpoint::Connection;
 use iroh::{Endpoint, EndpointAddr};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::Protocol;
+use super::dial::{ConnectError, dial, interrupted, refusal};
+use super::quic_settings::{KEEP_ALIVE, RAFT_KEEP_ALIVE};
 use super::relay::Relays;
-use super::{BUSY, Protocol, REFUSED};
-use blixard_runtime::{backoff, tasks};
+use blixard_runtime::backoff;
 
-/// Time limit for dialling a peer. Hole punching and a connection through a relay can take a second or two.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Wait after the first failed dial. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two dials, and so the longest delay until this side finds a peer that is back.
@@ -27,119 +26,20 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Age up to which a connection may already lead to the new process of a restarted peer, and carry its requests.
 const FRESH: Duration = Duration::from_secs(1);
 
+/// Interval of the checks for unused connections. A connection ends when it was unused from one check to the next.
+const UNUSED_EVERY: Duration = Duration::from_secs(60);
+
 /// Reason for closing a connection to an earlier process of a peer.
 const RESTARTED: &[u8] = b"the peer was restarted";
 
-/// Error of a failed connection.
-#[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
-    /// The peer's key is invalid.
-    #[error("{0} is not a valid key")]
-    BadKey(EndpointId),
-    /// The last dial failed a moment ago, and the backoff has not ended.
-    #[error("peer {peer} could not be reached a moment ago: {reason}")]
-    BackingOff {
-        /// Short form of the peer's key.
-        peer: String,
-        /// Error of the last dial.
-        reason: String,
-    },
-    /// The peer refused the connection.
-    #[error("peer {peer} refused the connection: {reason}")]
-    Refused {
-        /// Short form of the peer's key.
-        peer: String,
-        /// Reason that the peer gave.
-        reason: String,
-    },
-    /// The dial failed.
-    #[error("peer {peer} cannot be reached: {reason}")]
-    Unreachable {
-        /// Short form of the peer's key.
-        peer: String,
-        /// Error of the dial.
-        reason: String,
-    },
-}
-
-/// Returns the peer's reason if it refused the connection at the handshake.
-pub fn refusal(connection: &Connection) -> Option<String> {
-    refused(&connection.close_reason()?)
-}
-
-/// Returns the peer's reason if it closed the connection because it had too many.
-pub fn no_room(connection: &Connection) -> Option<String> {
-    closed_with(BUSY, &connection.close_reason()?)
-}
-
-fn refused(closed: &ConnectionError) -> Option<String> {
-    closed_with(REFUSED, closed)
-}
-
-fn closed_with(code: u32, closed: &ConnectionError) -> Option<String> {
-    match closed {
-        ConnectionError::ApplicationClosed(close) if close.error_code == code.into() => {
-            Some(String::from_utf8_lossy(&close.reason).into_owned())
-        }
-        _ => None,
-    }
-}
-
-/// Closes a connection if its peer sends nothing. A live process sends a packet every second.
+/// Closes a connection if its peer sends nothing. A live process sends keep-alive packets.
 async fn close_if_silent(connection: Connection) {
     let heard = || connection.stats().udp_rx.datagrams;
     let before = heard();
-    tokio::time::sleep(2 * super::KEEP_ALIVE).await;
+    tokio::time::sleep(RAFT_KEEP_ALIVE + KEEP_ALIVE).await;
     if heard() == before {
         connection.close(0u32.into(), RESTARTED);
     }
-}
-
-/// Dials a peer once.
-pub(super) async fn dial(
-    endpoint: &Endpoint,
-    address: EndpointAddr,
-    peer: EndpointId,
-    protocol: Protocol,
-) -> Result<Connection, ConnectError> {
-    if !protocol.is_bulk() {
-        return handshake(endpoint.clone(), address, peer, protocol).await;
-    }
-    // QUIC runs a connection on the runtime that dials it.
-    let dialling = AbortOnDropHandle::new(tasks::bulk().spawn(handshake(endpoint.clone(), address, peer, protocol)));
-    dialling.await.map_err(|error| interrupted(peer, &error))?
-}
-
-fn interrupted(peer: EndpointId, error: &tokio::task::JoinError) -> ConnectError {
-    ConnectError::Unreachable { peer: peer.short(), reason: format!("the dial was interrupted: {error}") }
-}
-
-async fn handshake(
-    endpoint: Endpoint,
-    address: EndpointAddr,
-    peer: EndpointId,
-    protocol: Protocol,
-) -> Result<Connection, ConnectError> {
-    let reason = match tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol.alpn())).await {
-        Ok(Ok(connection)) => {
-            // This endpoint chose the peer, so the peer may send more than a stranger.
-            connection.set_receive_window(super::RECEIVE_BYTES_MAX.into());
-            return Ok(connection);
-        }
-        Ok(Err(error)) => {
-            let closed = match &error {
-                DialError::Connection { source, .. } => Some(source),
-                DialError::Connecting { source: ConnectingError::ConnectionError { source, .. }, .. } => Some(source),
-                _ => None,
-            };
-            if let Some(reason) = closed.and_then(refused) {
-                return Err(ConnectError::Refused { peer: peer.short(), reason });
-            }
-            format!("{error:#}")
-        }
-        Err(_) => format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()),
-    };
-    Err(ConnectError::Unreachable { peer: peer.short(), reason })
 }
 
 /// Result of the last failed dial of a peer.
@@ -155,6 +55,10 @@ pub(super) enum DialFailure {
 struct Slot {
     connection: Option<Connection>,
     dialled_at: Option<Instant>,
+    /// Number of callers that got a connection.
+    uses: u64,
+    /// Task that ends the connection when it is unused.
+    expiry: Option<AbortOnDropHandle<()>>,
     failures: u32,
     not_before: Option<Instant>,
     last_failure: Option<DialFailure>,
@@ -162,6 +66,27 @@ struct Slot {
 
 /// Each peer and protocol has its own lock.
 type SharedSlot = Arc<tokio::sync::Mutex<Slot>>;
+
+/// Ends the connection of a slot once nobody has asked for it, sent data on it, or held it, for the time `every`.
+async fn end_when_unused(slot: Weak<tokio::sync::Mutex<Slot>>, every: Duration) {
+    let mut before = None;
+    while let Some(shared) = slot.upgrade() {
+        let mut slot = shared.lock_owned().await;
+        let Some(connection) = slot.connection.take() else { return };
+        let stats = connection.stats();
+        let now = Some((slot.uses, stats.frame_tx.stream, stats.frame_rx.stream));
+        slot.connection = if std::mem::replace(&mut before, now) == now {
+            // QUIC closes a connection with its last handle. Open streams count as handles.
+            let weak = connection.weak_handle();
+            drop(connection);
+            weak.upgrade().filter(|connection| connection.close_reason().is_none())
+        } else {
+            Some(connection)
+        };
+        drop(slot);
+        tokio::time::sleep(every).await;
+    }
+}
 
 /// Dials to one peer. While the peer does not answer, only one protocol at a time dials it, and the result counts for
 /// all.
@@ -312,7 +237,8 @@ impl Connections {
         let slot =
             self.slots.lock().expect("no holder of this lock panics").entry((peer, protocol)).or_default().clone();
         // Each peer and protocol has its own lock, so dialling a dead peer never delays a request to a live one.
-        let mut slot = slot.lock_owned().await;
+        let (weak_slot, mut slot) = (Arc::downgrade(&slot), slot.lock_owned().await);
+        slot.uses += 1;
         if let Some(connection) = &slot.connection {
             if connection.close_reason().is_none() {
                 return Ok(connection.clone());
@@ -358,6 +284,7 @@ impl Connections {
                     slot.last_failure = None;
                     slot.connection = Some(connection.clone());
                     slot.dialled_at = Some(Instant::now());
+                    slot.expiry = Some(AbortOnDropHandle::new(tokio::spawn(end_when_unused(weak_slot, UNUSED_EVERY))));
                 }
                 Err(error) => {
                     slot.failures += 1;
@@ -379,6 +306,8 @@ impl Connections {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::net::{Ipv4Addr, UdpSocket};
+
+    use iroh::endpoint::ConnectionError;
 
     use super::super::{PeerAddress, SecretKey, Transport, TransportConfig};
     use super::*;
@@ -409,6 +338,63 @@ mod tests {
         caller.close().await;
     }
 
+    /// Returns an endpoint that knows a peer, which echoes each stream.
+    async fn with_echoing_peer(protocol: Protocol) -> (Transport, Transport) {
+        let open = async || {
+            let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
+            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+        };
+        let (caller, peer) = (open().await, open().await);
+        let echo = super::super::handler(async |connection: Connection| {
+            while let Ok((mut send, mut recv)) = connection.accept_bi().await {
+                tokio::spawn(async move { tokio::io::copy(&mut recv, &mut send).await });
+            }
+        });
+        peer.access().set_members([caller.id()]);
+        peer.serve(vec![(protocol, echo)]);
+        caller.learn(&peer.address());
+        (caller, peer)
+    }
+
+    #[tokio::test]
+    async fn an_unused_connection_ends_but_not_while_a_stream_is_open() {
+        let (caller, peer) = with_echoing_peer(Protocol::Peer).await;
+        let connection = caller.connect(peer.id(), Protocol::Peer).await.unwrap();
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        let weak = connection.weak_handle();
+        drop(connection);
+        let slot = caller.inner.connections.slots.lock().unwrap()[&(peer.id(), Protocol::Peer)].clone();
+        assert!(slot.lock().await.expiry.is_some());
+        let checks = |limit| tokio::time::timeout(limit, end_when_unused(Arc::downgrade(&slot), FRESH / 50));
+        assert!(checks(FRESH / 2).await.is_err(), "the connection of an open stream has ended");
+        send.write_all(b"late").await.unwrap();
+        send.finish().unwrap();
+        assert_eq!(recv.read_to_end(4).await.unwrap(), b"late");
+        drop((send, recv));
+        checks(FRESH * 60).await.expect("the unused connection stays");
+        assert!(weak.upgrade().is_none_or(|connection| connection.close_reason().is_some()));
+        assert_eq!(caller.connect(peer.id(), Protocol::Peer).await.unwrap().close_reason(), None);
+        caller.close().await;
+        peer.close().await;
+    }
+
+    #[tokio::test]
+    async fn both_sides_of_a_raft_connection_ask_for_prompt_acknowledgements() {
+        for (protocol, asks) in [(Protocol::Raft, true), (Protocol::Peer, false)] {
+            let (caller, peer) = with_echoing_peer(protocol).await;
+            let connection = caller.connect(peer.id(), protocol).await.unwrap();
+            for _ in 0..3 {
+                let (send, mut recv) = connection.open_bi().await.unwrap();
+                drop(send);
+                recv.read_to_end(0).await.unwrap();
+            }
+            let stats = connection.stats();
+            assert_eq!([stats.frame_tx.ack_frequency > 0, stats.frame_rx.ack_frequency > 0], [asks; 2], "{protocol:?}");
+            caller.close().await;
+            peer.close().await;
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_restarted_peer_loses_its_old_connections_and_a_new_peer_keeps_them() {
         let open = async || {
@@ -421,7 +407,7 @@ mod tests {
         caller.learn(&peer.address());
         let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();
         caller.met(peer.id(), 1);
-        let closed = tokio::time::timeout(4 * super::super::KEEP_ALIVE, connection.closed()).await;
+        let closed = tokio::time::timeout(4 * KEEP_ALIVE, connection.closed()).await;
         assert!(closed.is_err(), "{closed:?}");
         caller.met(peer.id(), 2);
         assert_eq!(connection.closed().await, ConnectionError::LocallyClosed);

@@ -2,12 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 
 use super::is_private;
 use super::path::devices_with_router;
+
+/// Longest delay until a changed address is noticed that the endpoint does not list.
+const READ_EVERY: Duration = Duration::from_secs(5);
+
+type Interfaces = BTreeMap<IpAddr, bool>;
+
+/// The last result of [`interfaces`], which takes long on hosts with many interfaces or routes. It is stored with its
+/// time and the addresses that the endpoint knew then.
+#[derive(Debug, Default)]
+pub(super) struct Recent(Mutex<Option<(Instant, Vec<SocketAddr>, Interfaces)>>);
+
+impl Recent {
+    /// Returns the interfaces. Calls `read` if the endpoint has `found` other addresses, or the last result is old.
+    pub(super) fn get(&self, found: &[SocketAddr], now: Instant, read: impl FnOnce() -> Interfaces) -> Interfaces {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|(at, known, _)| known != found || now.saturating_duration_since(*at) >= READ_EVERY);
+        last.get_or_insert_with(|| (now, found.to_vec(), read())).2.clone()
+    }
+}
 
 /// Returns the current addresses, each with true when its interface leads to a router. Skips addresses that cannot be
 /// read.
@@ -71,6 +92,20 @@ pub(super) fn sort_by_reach(addresses: &mut [SocketAddr], interfaces: &BTreeMap<
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interfaces_are_read_again_after_a_change_or_some_seconds() {
+        let (recent, begin) = (Recent::default(), Instant::now());
+        let reads = [(0, 1), (4, 1), (4, 2), (8, 2), (9, 2)].map(|(second, host)| {
+            let mut has_read = false;
+            recent.get(&[([192, 0, 2, host], 7001).into()], begin + Duration::from_secs(second), || {
+                has_read = true;
+                Interfaces::new()
+            });
+            has_read
+        });
+        assert_eq!(reads, [true, false, true, false, true]);
+    }
 
     #[test]
     fn unique_local_addresses_are_listed_for_a_socket_bound_to_all_addresses() {

@@ -13,6 +13,7 @@ mod congestion;
 mod connection_slots;
 mod connections;
 mod dht;
+mod dial;
 mod domain;
 mod hold;
 pub mod hop;
@@ -26,6 +27,7 @@ mod observed;
 mod path;
 mod protocol;
 mod quality;
+mod quic_settings;
 mod registry;
 pub mod relay;
 mod serving;
@@ -36,20 +38,18 @@ mod traffic;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::EndpointId;
 use blixard_core::limits::ADDRESSES_MAX;
 use iroh::address_lookup::MemoryLookup;
-use iroh::endpoint::{BindOpts, PortmapperConfig, QuicTransportConfig, QuicTransportConfigBuilder, VarInt, presets};
+use iroh::endpoint::{BindOpts, PortmapperConfig, presets};
 use iroh::{Endpoint, EndpointAddr, NetReportConfig, RelayMap, RelayMode, TransportAddr};
 
 pub use access::{AccessList, REFUSED};
 pub use blixard_runtime::private_file::write_private;
 pub use connection_slots::BUSY;
-pub use connections::no_room;
-pub use connections::{ConnectError, refusal};
+pub use dial::{ConnectError, no_room, refusal};
 pub use domain::{Domain, dns_record};
 pub use identity::KEY_LOST;
 pub use identity::{SecretKey, load_or_create_key};
@@ -64,7 +64,6 @@ pub use serving::{Handler, handler};
 pub use ticket::{Ticket, TicketError, TicketSecret};
 pub use ticket::{TicketKind, decode_content};
 
-use congestion::ByDistance;
 use connection_slots::ConnectionSlots;
 use connections::Connections;
 use hop::{DirectFirst, Hops};
@@ -78,41 +77,6 @@ use serving::{Acceptor, Hook};
 pub use survey::{Candidate, RelaySeen, Survey};
 use traffic::ConnectionMonitor;
 pub use traffic::Traffic;
-
-/// Time without a packet after which a connection counts as lost. iroh's default of 30 s would delay everything that
-/// waits for the peer.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of keep-alive packets on an idle connection. They reveal a lost connection within [`IDLE_TIMEOUT`].
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Maximum number of open streams on one connection of a member or client.
-const STREAMS_MAX: u32 = 1024;
-/// Maximum unread bytes of all streams of one connection: several times the maximum of one stream.
-const RECEIVE_BYTES_MAX: u32 = 64 << 20;
-/// Maximum number of open streams on a connection before its key is checked. A stranger, whose key is neither a
-/// member's nor a client's, needs one.
-const STRANGER_STREAMS_MAX: u32 = 4;
-/// Maximum unread bytes on such a connection: more than one request to join.
-const STRANGER_RECEIVE_BYTES_MAX: u32 = 64 << 10;
-/// Maximum unread bytes on one client's connection. An upload is read as it arrives.
-const CLIENT_RECEIVE_BYTES_MAX: u32 = 2 << 20;
-/// Maximum unacknowledged bytes on a connection that carries no bulk data: twice the maximum of one stream.
-const SEND_BYTES_MAX: u64 = 2_500_000;
-
-/// Settings of connections: keep-alive, and the limits that hold until the peer's key is checked.
-fn quic(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfigBuilder {
-    QuicTransportConfig::builder()
-        .max_idle_timeout(Some(idle_timeout.try_into().expect("some seconds are a valid idle time-out")))
-        .keep_alive_interval(keep_alive)
-        .default_path_max_idle_timeout(idle_timeout)
-        .default_path_keep_alive_interval(keep_alive)
-        // A connection gets higher limits after its key is checked. No protocol uses datagrams or unidirectional
-        // streams.
-        .max_concurrent_bidi_streams(VarInt::from_u32(STRANGER_STREAMS_MAX))
-        .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .receive_window(VarInt::from_u32(STRANGER_RECEIVE_BYTES_MAX))
-        .datagram_receive_buffer_size(None)
-        .congestion_controller_factory(Arc::new(ByDistance::default()))
-}
 
 /// Addresses of a node or client.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -155,6 +119,7 @@ struct Inner {
     relays: Relays,
     monitor: ConnectionMonitor,
     observed: ObservedAddresses,
+    interfaces: host_addresses::Recent,
     mapping: Mapping,
     neighbours: OnceLock<Neighbours>,
     incarnation: u64,
@@ -184,7 +149,7 @@ impl Transport {
             .address_lookup(hops.clone())
             .add_custom_transport(hops.network())
             .path_selector(Arc::new(DirectFirst))
-            .transport_config(quic(IDLE_TIMEOUT, KEEP_ALIVE).send_window(SEND_BYTES_MAX).build())
+            .transport_config(quic_settings::for_requests())
             .dns_resolver(domain::host_resolver().build())
             .relay_mode(if config.uses_relays { RelayMode::Custom(RelayMap::empty()) } else { RelayMode::Disabled })
             // A server cannot do anything about a captive portal.
@@ -216,6 +181,7 @@ impl Transport {
             relays,
             monitor,
             observed,
+            interfaces: host_addresses::Recent::default(),
             mapping: Mapping::default(),
             neighbours,
             incarnation,
@@ -280,10 +246,11 @@ impl Transport {
     /// When the peer cannot be reached in time.
     pub async fn dial_known(&self, peer: EndpointId, protocol: Protocol) -> Result<Connection, ConnectError> {
         let (endpoint, address) = self.dialled(peer).ok_or(ConnectError::BadKey(peer))?;
-        connections::dial(endpoint, address, peer, protocol).await
+        dial::dial(endpoint, address, peer, protocol).await
     }
 
-    /// Returns the shared connection to a peer, and opens it when there is none.
+    /// Returns the shared connection to a peer, and opens it when there is none. It ends when it has been unused for one
+    /// to two minutes.
     ///
     /// # Errors
     /// When the peer cannot be reached in time, or was unreachable a moment ago.
@@ -303,7 +270,7 @@ impl Transport {
     /// When the peer cannot be reached in time.
     pub async fn dial(&self, peer: &PeerAddress, protocol: Protocol) -> Result<Connection, ConnectError> {
         let address = endpoint_address(peer).ok_or(ConnectError::BadKey(peer.endpoint))?;
-        connections::dial(&self.inner.endpoint, address, peer.endpoint, protocol).await
+        dial::dial(&self.inner.endpoint, address, peer.endpoint, protocol).await
     }
 
     /// Returns the arguments for a library that dials a peer by itself. None for an invalid key.

@@ -90,8 +90,9 @@ impl Shared {
     pub(super) fn own_addresses(&self) -> Vec<SocketAddr> {
         let mut outside = self.observed.announced();
         outside.extend(self.mapping.outside());
-        let found = self.endpoint.addr().ip_addrs().copied().collect();
-        host_addresses::usable(found, self.endpoint.bound_sockets(), &outside, &host_addresses::interfaces())
+        let found: Vec<SocketAddr> = self.endpoint.addr().ip_addrs().copied().collect();
+        let interfaces = self.interfaces.get(&found, Instant::now(), host_addresses::interfaces);
+        host_addresses::usable(found, self.endpoint.bound_sockets(), &outside, &interfaces)
     }
 
     /// Own addresses, and the port that a router keeps open. Members that see this endpoint there see no port that a

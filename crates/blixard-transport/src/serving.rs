@@ -16,11 +16,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::congestion::ByDistance;
 use super::connection_slots::{BUSY, ConnectionSlots};
 use super::connections::Connections;
+use super::quic_settings::{self, CLIENT_RECEIVE_BYTES_MAX, RECEIVE_BYTES_MAX, STREAMS_MAX};
 use super::traffic::ConnectionMonitor;
-use super::{
-    AccessList, CLIENT_RECEIVE_BYTES_MAX, IDLE_TIMEOUT, KEEP_ALIVE, Protocol, RECEIVE_BYTES_MAX, REFUSED, STREAMS_MAX,
-    quic,
-};
+use super::{AccessList, Protocol, REFUSED};
 
 /// Checks the key of each peer right after the handshake, and records the connections.
 #[derive(Debug)]
@@ -114,9 +112,11 @@ impl Acceptor {
         let alpn = |protocol: &Protocol| protocol.alpn().to_vec();
         endpoint.set_alpns(handlers.keys().map(alpn).collect());
         let bulk_alpns = handlers.keys().filter(|protocol| protocol.is_bulk()).map(alpn).collect();
-        let bulk = quic(IDLE_TIMEOUT, KEEP_ALIVE).congestion_controller_factory(Arc::new(ByDistance::for_bulk()));
+        let bulk = quic_settings::for_bulk().congestion_controller_factory(Arc::new(ByDistance::for_bulk()));
         let bulk = endpoint.create_server_config_builder(bulk_alpns).set_transport_config(bulk.build()).build();
-        let server = Arc::new(Server { handlers, access, slots, bulk: Arc::new(bulk) });
+        let raft = endpoint.create_server_config_builder(vec![alpn(&Protocol::Raft)]);
+        let raft = Arc::new(raft.set_transport_config(quic_settings::for_raft(Side::Server)).build());
+        let server = Arc::new(Server { handlers, access, slots, bulk: Arc::new(bulk), raft });
         let stopping = CancellationToken::new();
         let task = AbortOnDropHandle::new(tokio::spawn(server.run(endpoint, stopping.clone())));
         Self { stopping, task }
@@ -137,6 +137,8 @@ struct Server {
     slots: ConnectionSlots,
     /// Settings of connections with bulk data.
     bulk: Arc<ServerConfig>,
+    /// Settings of Raft's connections.
+    raft: Arc<ServerConfig>,
 }
 
 impl Server {
@@ -151,11 +153,13 @@ impl Server {
             };
             let Some(incoming) = incoming else { break };
             // QUIC runs a connection on the runtime that accepts it, so the choice comes before the handshake.
-            if offered(&incoming).is_some_and(|protocol| protocol.is_bulk() && self.handlers.contains_key(&protocol)) {
-                connections.spawn_on(self.clone().accept(incoming, Some(self.bulk.clone())), &tasks::bulk());
-            } else {
-                connections.spawn(self.clone().accept(incoming, None));
-            }
+            match offered(&incoming).filter(|protocol| self.handlers.contains_key(protocol)) {
+                Some(protocol) if protocol.is_bulk() => {
+                    connections.spawn_on(self.clone().accept(incoming, Some(self.bulk.clone())), &tasks::bulk())
+                }
+                Some(Protocol::Raft) => connections.spawn(self.clone().accept(incoming, Some(self.raft.clone()))),
+                _ => connections.spawn(self.clone().accept(incoming, None)),
+            };
         }
         futures::future::join_all(self.handlers.values().map(|handler| handler.shutdown())).await;
         connections.shutdown().await;

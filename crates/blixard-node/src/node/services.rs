@@ -14,6 +14,7 @@ use super::guests::may_start;
 use super::paths::watch_paths;
 use super::relays::keep_relays;
 use super::signals::Signals;
+use super::standing_connections::keep_connections;
 use super::tasks::Tasks;
 use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, keep_access, keep_contact, keep_document_peers,
@@ -176,6 +177,7 @@ impl Services {
         });
         tasks.keep("leader", self, |s| leader::run(s.core.raft, s.core.metrics));
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
+        tasks.keep("connections", self, |s| keep_connections(s.config.id, s.core.raft, s.core.transport));
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
         if let Some(dashboard) = &self.dashboard {

@@ -13,7 +13,8 @@ use iroh::endpoint::{ConnectOptions, Connection, PathEvent};
 use iroh::{Endpoint, EndpointAddr};
 use tokio::time::{Instant, timeout};
 
-use super::super::{Protocol, RECEIVE_BYTES_MAX, quic};
+use super::super::Protocol;
+use super::super::quic_settings::{self, RECEIVE_BYTES_MAX};
 use super::open_routes::is_forwarded;
 
 /// Time limit for dialling a helper. A slower one would be of little help.
@@ -21,7 +22,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time for which a helper that did not answer is not dialled again.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Time after which a dead helper is detected. Connections through it can then continue through another one, before
-/// they time out after [`super::super::IDLE_TIMEOUT`].
+/// they time out.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of keep-alive packets on an idle link.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
@@ -114,7 +115,7 @@ impl Links {
 
 async fn dial(endpoint: &Endpoint, helper: EndpointId) -> anyhow::Result<Connection> {
     let id = iroh::EndpointId::from_bytes(&helper.0)?;
-    let options = ConnectOptions::new().with_transport_config(quic(IDLE_TIMEOUT, KEEP_ALIVE).build());
+    let options = ConnectOptions::new().with_transport_config(quic_settings::common(IDLE_TIMEOUT, KEEP_ALIVE).build());
     let connecting = endpoint.connect_with_opts(EndpointAddr::new(id), Protocol::Hop.alpn(), options).await?;
     let connection = connecting.await?;
     ensure!(direct_round_trip(&connection).is_some(), "it is reachable only through other members");

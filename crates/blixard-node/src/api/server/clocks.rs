@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::EndpointId;
+use blixard_transport::{Connection, Protocol};
 
 use super::{Server, peer_client};
 use blixard_api::Fault;
@@ -19,9 +19,9 @@ const QUERIED_MAX: usize = 3;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the round trip to another node, and how many milliseconds its clock is ahead of this node's.
-pub(super) async fn compare(server: &Server, peer: EndpointId) -> Result<(Duration, i64), Fault> {
+pub(super) async fn compare(connection: &Connection) -> Result<(Duration, i64), Fault> {
     let (start, at) = (Instant::now(), clock::now());
-    let its_clock = peer_client::clock(server, peer).await?;
+    let its_clock = peer_client::clock(connection).await?;
     let round_trip = start.elapsed();
     // Assumes that the node read its clock after half of the round trip.
     let then = i128::from(at.0) + i128::try_from((round_trip / 2).as_millis()).unwrap_or_default();
@@ -46,7 +46,9 @@ impl Server {
             let mut ahead = Vec::new();
             for _ in 0..QUERIED_MAX.min(others.len()) {
                 let peer = others.swap_remove(usize::from(random_byte()) % others.len());
-                if let Ok(Ok((_, ms))) = tokio::time::timeout(QUERY_TIMEOUT, compare(&self, peer)).await {
+                // A shared connection would stay open for minutes after this one request.
+                let Ok(connection) = self.inner.transport.dial_known(peer, Protocol::Peer).await else { continue };
+                if let Ok(Ok((_, ms))) = tokio::time::timeout(QUERY_TIMEOUT, compare(&connection)).await {
                     ahead.push(ms);
                 }
             }

@@ -84,8 +84,11 @@ pub(super) fn with_client(mut request: Request<RawBody>, client: EndpointId) -> 
 }
 
 async fn get<T: DeserializeOwned>(server: &Server, peer: EndpointId, path: &str) -> Result<T, Fault> {
-    let answer = read(send(server, peer, get_request(path)?).await?).await?;
-    serde_json::from_slice(&answer).map_err(|error| Fault::new(FaultKind::Unavailable, error))
+    read_json(send(server, peer, get_request(path)?).await?).await
+}
+
+async fn read_json<T: DeserializeOwned>(answer: http::Response<Incoming>) -> Result<T, Fault> {
+    serde_json::from_slice(&read(answer).await?).map_err(|error| Fault::new(FaultKind::Unavailable, error))
 }
 
 async fn read(answer: http::Response<Incoming>) -> Result<Bytes, Fault> {
@@ -220,8 +223,8 @@ pub(super) async fn log_status(server: &Server, peer: EndpointId) -> Result<LogS
 }
 
 /// Fetches the time by a node's clock.
-pub(super) async fn clock(server: &Server, peer: EndpointId) -> Result<UnixMs, Fault> {
-    get(server, peer, "/clock").await
+pub(super) async fn clock(connection: &Connection) -> Result<UnixMs, Fault> {
+    read_json(exchange_on(connection, get_request("/clock")?).await??).await
 }
 
 /// Fetches the live state of a vm from its node.

@@ -33,7 +33,7 @@ async fn connection(server: &Server, peer: NodeId) -> Result<(EndpointId, Connec
 pub(super) async fn ping_node(server: &Server, peer: NodeId) -> Result<PingView, Fault> {
     let pinged = async {
         let (endpoint, connection) = connection(server, peer).await?;
-        let (round_trip, clock_ahead_ms) = clocks::compare(server, endpoint).await?;
+        let (round_trip, clock_ahead_ms) = clocks::compare(&connection).await?;
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let used = candidates(server, endpoint, &connection).await.into_iter().find(|path| path.is_used);
         Ok(PingView {

@@ -1,0 +1,70 @@
+//! Settings and limits of QUIC connections, by what they carry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use iroh::endpoint::{AckFrequencyConfig, QuicTransportConfig, QuicTransportConfigBuilder, Side, VarInt};
+
+use super::congestion::ByDistance;
+
+/// Time without a packet after which a connection counts as lost. iroh's default of 30 s would delay everything that
+/// waits for the peer.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of keep-alive packets on an idle connection. They reveal a lost connection within [`IDLE_TIMEOUT`].
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// The same for Raft's connections, which stay open in an idle cluster.
+pub(super) const RAFT_KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// Round trip that a connection for bulk data assumes at first. A lost packet of the handshake is repeated after three
+/// of them; with QUIC's default it would delay the transfer by a second.
+const BULK_ROUND_TRIP: Duration = Duration::from_millis(100);
+/// Maximum number of open streams on one connection of a member or client.
+pub(super) const STREAMS_MAX: u32 = 1024;
+/// Maximum unread bytes of all streams of one connection: several times the maximum of one stream.
+pub(super) const RECEIVE_BYTES_MAX: u32 = 64 << 20;
+/// Maximum number of open streams on a connection before its key is checked. A stranger, whose key is neither a
+/// member's nor a client's, needs one.
+const STRANGER_STREAMS_MAX: u32 = 4;
+/// Maximum unread bytes on such a connection: more than one request to join.
+const STRANGER_RECEIVE_BYTES_MAX: u32 = 64 << 10;
+/// Maximum unread bytes on one client's connection. An upload is read as it arrives.
+pub(super) const CLIENT_RECEIVE_BYTES_MAX: u32 = 2 << 20;
+/// Maximum unacknowledged bytes on a connection that carries no bulk data: twice the maximum of one stream.
+const SEND_BYTES_MAX: u64 = 2_500_000;
+
+/// Settings of connections: keep-alive, and the limits that hold until the peer's key is checked.
+pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfigBuilder {
+    QuicTransportConfig::builder()
+        .max_idle_timeout(Some(idle_timeout.try_into().expect("some seconds are a valid idle time-out")))
+        .keep_alive_interval(keep_alive)
+        .default_path_max_idle_timeout(idle_timeout)
+        .default_path_keep_alive_interval(keep_alive)
+        // A connection gets higher limits after its key is checked. No protocol uses datagrams or unidirectional
+        // streams.
+        .max_concurrent_bidi_streams(VarInt::from_u32(STRANGER_STREAMS_MAX))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .receive_window(VarInt::from_u32(STRANGER_RECEIVE_BYTES_MAX))
+        .datagram_receive_buffer_size(None)
+        .congestion_controller_factory(Arc::new(ByDistance::default()))
+}
+
+/// Settings of connections that have no others.
+pub(super) fn for_requests() -> QuicTransportConfig {
+    common(IDLE_TIMEOUT, KEEP_ALIVE).send_window(SEND_BYTES_MAX).build()
+}
+
+/// Settings of connections with bulk data.
+pub(super) fn for_bulk() -> QuicTransportConfigBuilder {
+    common(IDLE_TIMEOUT, KEEP_ALIVE).initial_rtt(BULK_ROUND_TRIP)
+}
+
+/// Settings of one side of a connection for Raft. It asks the other side to acknowledge each packet at once.
+///
+/// A delayed acknowledgement of a heartbeat wakes both processes once more. On a LAN it also arrives just when the sender
+/// gives up waiting, and sends needless probes.
+pub(super) fn for_raft(side: Side) -> QuicTransportConfig {
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
+    // With equal intervals, both sides would send their keep-alive packets at the same moment.
+    let keep_alive = if side == Side::Server { RAFT_KEEP_ALIVE } else { RAFT_KEEP_ALIVE + KEEP_ALIVE / 2 };
+    common(IDLE_TIMEOUT, keep_alive).send_window(SEND_BYTES_MAX).ack_frequency_config(Some(acknowledgements)).build()
+}
