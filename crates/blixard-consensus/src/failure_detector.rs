@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use tokio::sync::Notify;
 
 use super::environment::{Environment, Vote};
 use super::machine::OpenRaft;
+use super::timing::{Activity, Timing};
 
 /// A silence is unusual when it exceeds the longest recent silence of the live leader by this factor.
 const LONGEST_TIMES: u32 = 3;
@@ -82,25 +84,36 @@ impl Silences {
 
     /// Returns how much longer the leader may be silent before this node stands for election. None when that time is
     /// over.
-    fn time_left(&self, now: Instant) -> Option<Duration> {
+    fn time_left(&self, timing: Timing, now: Instant) -> Option<Duration> {
         let (_, last) = self.leader?;
-        let allowed = (self.longest_at(now) * LONGEST_TIMES).min(SILENCE_MAX);
+        // The silences of a leader at rest, with a little delay, are no sign of an unsteady link.
+        let longest = Some(self.longest_at(now)).filter(|longest| *longest > timing.at_rest / 3 * 4);
+        let allowed = (longest.unwrap_or_default() * LONGEST_TIMES).min(SILENCE_MAX).max(timing.silence_min);
         allowed.checked_sub(now.saturating_duration_since(last)).filter(|left| !left.is_zero())
     }
 }
 
 /// Times at which leaders were heard. openraft keeps naming a dead leader until another one is elected.
 #[derive(Debug, Clone, Default)]
-pub(super) struct FailureDetector(Arc<Mutex<Silences>>);
+pub(super) struct FailureDetector {
+    silences: Arc<Mutex<Silences>>,
+    /// Signals each request that follows a pause. [`control_elections`] then sets its timer anew, while the thread is
+    /// awake anyway, and the timer never has to wake it.
+    heard_again: Arc<Notify>,
+}
 
 impl FailureDetector {
     fn silences(&self) -> std::sync::MutexGuard<'_, Silences> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.silences.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a leader is heard.
     pub(super) fn record_leader(&self, leader: Vote, now: Instant) {
+        let follows_pause = !self.heard_within(CHECK_MIN, now);
         self.silences().heard(leader, now);
+        if follows_pause {
+            self.heard_again.notify_one();
+        }
     }
 
     /// Returns true when a leader was heard within `time`.
@@ -152,25 +165,20 @@ fn sends_heartbeats(unanswered: Duration, election_max: Duration) -> bool {
 ///
 /// openraft's clock ticks five times per heartbeat, and nothing else takes as much of an idle node's time. So it runs
 /// only while this node may stand for election. This task sends the heartbeats of a leader.
-pub(super) async fn control_elections<E: Environment>(
-    raft: OpenRaft<E>,
-    detector: FailureDetector,
-    heartbeat: Duration,
-    election_max: Duration,
-) {
+pub(super) async fn control_elections<E: Environment>(raft: OpenRaft<E>, detector: FailureDetector, timing: Timing) {
     let mut group = raft.server_metrics();
     let mut uptime = Uptime::from(E::now());
-    let mut next_heartbeat = E::now();
+    let (mut next_heartbeat, mut activity) = (E::now(), Activity::default());
     loop {
         let running_for = uptime.check(E::now());
         group.borrow_and_update();
         let time_left = {
             let mut silences = detector.silences();
             silences.is_learner = group.borrow_watched().state == ServerState::Learner;
-            if silences.is_learner { Some(CHECK_MAX) } else { silences.time_left(E::now()) }
+            if silences.is_learner { Some(CHECK_MAX) } else { silences.time_left(timing, E::now()) }
         };
         raft.runtime_config().elect(time_left.is_none());
-        let (state, unanswered) = {
+        let (state, position, unanswered) = {
             let group = group.borrow_watched();
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -180,7 +188,8 @@ pub(super) async fn control_elections<E: Environment>(
             let answered = metrics.last_quorum_acked.as_ref().map(|time| time.elapsed());
             let unanswered =
                 leader_term.map(|(_, since)| answered.unwrap_or_else(|| E::now().saturating_duration_since(since)));
-            (group.state, unanswered.filter(|_| !votes_alone).unwrap_or_default().min(running_for))
+            let position = (metrics.current_term, metrics.last_log_index, metrics.local_committed.map(|id| id.index));
+            (group.state, position, unanswered.filter(|_| !votes_alone).unwrap_or_default().min(running_for))
         };
         let leads = state == ServerState::Leader;
         raft.runtime_config().tick(!leads && (state == ServerState::Candidate || time_left.is_none()));
@@ -188,9 +197,12 @@ pub(super) async fn control_elections<E: Environment>(
         if leads {
             let now = E::now();
             if now >= next_heartbeat {
-                next_heartbeat = now + E::stretched(heartbeat);
-                if sends_heartbeats(unanswered, E::stretched(election_max)) && raft.trigger().heartbeat().await.is_err()
-                {
+                // When answers are late, the next heartbeat has to renew the lease soon.
+                let rests = activity.is_at_rest(position, now) && unanswered < timing.election_max;
+                let interval = if rests { timing.at_rest } else { timing.heartbeat };
+                next_heartbeat = now + interval.max(E::stretched(timing.heartbeat));
+                let sends = sends_heartbeats(unanswered, E::stretched(timing.election_max));
+                if sends && raft.trigger().heartbeat().await.is_err() {
                     return;
                 }
             }
@@ -198,7 +210,14 @@ pub(super) async fn control_elections<E: Environment>(
         }
         // A change of the group ends the wait: a node that becomes leader by a transfer, without its own election,
         // has to send heartbeats at once.
-        if let Ok(Err(_)) = E::timeout(wait, group.changed()).await {
+        let changed = async {
+            tokio::select! {
+                biased;
+                changed = group.changed() => changed,
+                () = detector.heard_again.notified() => Ok(()),
+            }
+        };
+        if let Ok(Err(_)) = E::timeout(wait, changed).await {
             return;
         }
     }
@@ -209,6 +228,10 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+
+    fn timing() -> Timing {
+        Timing::of(&crate::settings(crate::RaftConfig::default()))
+    }
 
     /// Records a leader that is heard at this interval for a minute. Returns the time of the last heartbeat.
     fn record_heartbeats(silences: &mut Silences, every: Duration, start: Instant) -> Instant {
@@ -241,13 +264,15 @@ mod tests {
     fn the_allowed_silence_depends_on_earlier_silences() {
         let mut silences = Silences::default();
         let start = Instant::now();
-        assert_eq!(silences.time_left(start), None, "a node that never heard a leader must not wait");
+        assert_eq!(silences.time_left(timing(), start), None, "a node that never heard a leader must not wait");
+        // A leader at rest is missed as early as a busy one: before openraft's shortest timeout of 450 ms.
         let last = record_heartbeats(&mut silences, 50 * MS, start);
-        assert_eq!(silences.time_left(last + 151 * MS), None);
-        assert_eq!(silences.time_left(last + 100 * MS), Some(50 * MS));
+        assert_eq!(silences.time_left(timing(), last), Some(400 * MS));
+        let last = record_heartbeats(&mut silences, 170 * MS, last);
+        assert_eq!(silences.time_left(timing(), last + 400 * MS), None);
         let last = record_heartbeats(&mut silences, 800 * MS, last);
-        assert_eq!(silences.time_left(last + 2400 * MS), None);
-        assert_eq!(silences.time_left(last + 1400 * MS), Some(1000 * MS));
+        assert_eq!(silences.time_left(timing(), last + 2400 * MS), None);
+        assert_eq!(silences.time_left(timing(), last + 1400 * MS), Some(1000 * MS));
     }
 
     #[test]
@@ -264,13 +289,13 @@ mod tests {
     fn the_allowed_silence_is_limited_and_shrinks_again() {
         let mut silences = Silences::default();
         let last = record_heartbeats(&mut silences, Duration::from_secs(20), Instant::now());
-        assert_eq!(silences.time_left(last + SILENCE_MAX), None);
-        assert!(silences.time_left(last + SILENCE_MAX - MS).is_some());
+        assert_eq!(silences.time_left(timing(), last + SILENCE_MAX), None);
+        assert!(silences.time_left(timing(), last + SILENCE_MAX - MS).is_some());
         let mut last = last;
         for _ in 0..10 {
             last = record_heartbeats(&mut silences, 50 * MS, last);
         }
-        assert_eq!(silences.time_left(last + 200 * MS), None);
+        assert_eq!(silences.time_left(timing(), last + 400 * MS), None);
     }
 
     #[test]
@@ -295,7 +320,7 @@ mod tests {
         let mut silences = Silences::default();
         let last = record_heartbeats(&mut silences, 50 * MS, Instant::now());
         silences.heard(Vote::new(2, 3), last + 5000 * MS);
-        assert_eq!(silences.time_left(last + 5151 * MS), None);
-        assert!(silences.time_left(last + 5100 * MS).is_some());
+        assert_eq!(silences.time_left(timing(), last + 5400 * MS), None);
+        assert!(silences.time_left(timing(), last + 5399 * MS).is_some());
     }
 }

@@ -27,6 +27,7 @@ mod settings;
 #[doc(hidden)]
 #[allow(clippy::unwrap_used)]
 pub mod testing;
+mod timing;
 mod view;
 mod wire;
 
@@ -165,9 +166,8 @@ impl<E: Environment> Raft<E> {
         log: impl RaftLogStorage<Group<E>>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        let election_max = Duration::from_millis(settings.election_timeout_max);
-        let silence_max = election_max.saturating_mul(SILENT_ELECTIONS_MAX);
-        let heartbeat = Duration::from_millis(settings.heartbeat_interval);
+        let timing = timing::Timing::of(&settings);
+        let silence_max = timing.election_max.saturating_mul(SILENT_ELECTIONS_MAX);
         let (machine, held_log, log_view) = (stores.machine, stores.log.held(), stores.log.log_view());
         // A clone of the log keeps its file open.
         drop(stores.log);
@@ -180,7 +180,7 @@ impl<E: Environment> Raft<E> {
         let (running, runs) = watch::channel(());
         view::monitor(&raft, metrics.clone(), voters.clone(), running);
         let detector = failure_detector::FailureDetector::default();
-        E::spawn(failure_detector::control_elections(raft.clone(), detector.clone(), heartbeat, election_max));
+        E::spawn(failure_detector::control_elections(raft.clone(), detector.clone(), timing));
         let rewrite = watch::Sender::new(None);
         Ok(Self {
             node,

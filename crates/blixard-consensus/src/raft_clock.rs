@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
+use blixard_runtime::tasks;
 use openraft::async_runtime::WatchReceiver;
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
@@ -32,8 +33,6 @@ const SLOWDOWN_MAX: u32 = 20;
 /// Shortest heartbeat interval, in percent of a round trip: the next heartbeat is sent after the answer to the last
 /// one.
 const HEARTBEAT_PERCENT: u32 = 120;
-/// Time between two measurements of the round trips.
-const MEASURE_EVERY: Duration = Duration::from_secs(1);
 /// Number of measurements of which the shortest round trip to a peer counts. On a busy host some answers are late,
 /// although the peer is no farther away.
 const MEASUREMENTS: usize = 4;
@@ -116,7 +115,7 @@ fn shortest(measurements: &VecDeque<BTreeMap<EndpointId, Duration>>) -> BTreeMap
         .collect()
 }
 
-/// Adapts the clock to the round trips to the members, until Raft stops.
+/// Adapts the clock to the round trips to the members every second, until Raft stops.
 pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>, heartbeat: Duration) {
     let mut group = raft.server_metrics();
     let mut measurements = VecDeque::new();
@@ -138,7 +137,7 @@ pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>
         let farthest = round_trips.values().max().copied().unwrap_or_default();
         let now = Instant::now();
         lock_clock().get_or_insert_with(|| Clock::new(now)).set_speed(slowness, farthest, now);
-        if let Ok(Err(_)) = tokio::time::timeout(MEASURE_EVERY, group.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(tasks::until_next_second(), group.changed()).await {
             return;
         }
     }

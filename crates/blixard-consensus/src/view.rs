@@ -204,9 +204,23 @@ impl<E: Environment> Raft<E> {
         }
     }
 
+    /// Waits until this node's role or vote changes, for at most `limit`. Returns false without a wait if this node is
+    /// elected, whether a majority answers it or not.
+    pub(super) async fn wait_as_follower(&self, limit: Duration) -> bool {
+        let mut group = self.raft.server_metrics();
+        if group.borrow_and_update().state == ServerState::Leader {
+            return false;
+        }
+        if let Ok(Err(_)) = E::timeout(limit, group.changed()).await {
+            // Raft has stopped.
+            E::sleep(limit).await;
+        }
+        true
+    }
+
     /// Waits until this node knows of another leader than now, or of none.
     pub async fn leader_changed(&self) {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.raft.server_metrics();
         let before = metrics.borrow_watched().current_leader;
         // An error means that Raft has stopped. The caller learns that from its next request.
         while metrics.borrow_watched().current_leader == before && metrics.changed().await.is_ok() {}
@@ -226,19 +240,21 @@ pub(super) fn monitor<E: Environment>(
     voters: Voters,
     running: watch::Sender<()>,
 ) {
-    let mut seen = raft.metrics();
+    // The other metrics change with each heartbeat.
+    let mut seen = raft.server_metrics();
     E::spawn(async move {
         let (mut term, mut leader) = {
             let now = seen.borrow_watched();
-            (now.current_term, now.current_leader)
+            (now.vote.leader_id.term, now.current_leader)
         };
         while seen.changed().await.is_ok() {
             let now = seen.borrow_watched();
             voters.set_current(now.membership_config.membership().voter_ids());
             // Each generation counts its elections from zero.
-            let before = if Generation::of(now.current_term) == Generation::of(term) { elections(term) } else { 0 };
-            metrics.elections.inc_by(elections(now.current_term).saturating_sub(before));
-            term = now.current_term;
+            let new_term = now.vote.leader_id.term;
+            let before = if Generation::of(new_term) == Generation::of(term) { elections(term) } else { 0 };
+            metrics.elections.inc_by(elections(new_term).saturating_sub(before));
+            term = new_term;
             if now.current_leader.is_some() && now.current_leader != leader {
                 metrics.leader_changes.inc();
                 leader = now.current_leader;

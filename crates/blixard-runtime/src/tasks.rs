@@ -2,7 +2,8 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -34,6 +35,13 @@ pub fn bulk() -> Handle {
         *runtime = built.inspect_err(|error| tracing::warn!(%error, "failed to start the threads for transfers")).ok();
     }
     runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone())
+}
+
+/// Returns the time until the next whole second of this process. Loops that wait this long run together, and wake
+/// their thread only once.
+pub fn until_next_second() -> Duration {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Duration::from_secs(1) - Duration::from_nanos(EPOCH.elapsed().subsec_nanos().into())
 }
 
 /// Runs blocking work on a thread of the blocking pool.

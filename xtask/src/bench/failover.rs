@@ -9,9 +9,12 @@ use super::samples::{Goal, Results, Samples};
 use super::{Request, load};
 use crate::cluster::{self, Cluster, JoinMode};
 use anyhow::{Context, Result};
+use std::time::Duration;
 
 /// Longest allowed time in milliseconds, with the default settings, which are meant for a LAN.
 const GOAL_MS: f64 = 600.0;
+/// Idle time before each run, in which the leader begins to send fewer heartbeats.
+const REST: Duration = Duration::from_secs(5);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut ours = Samples::of("blixard: from the leader's kill to the next write", "ms");
@@ -27,6 +30,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let view = cluster.wait_for_voters(asked, 3, 3)?;
         let leader = cluster::unsigned(&view, "/leader")?;
         let remaining: Vec<u64> = cluster.ids().into_iter().filter(|node| *node != leader).collect();
+        request.interrupt.wait(REST)?;
         let ms = request.driver.failover(&load::blixard(&cluster, &remaining), cluster.pid(leader)?);
         ours.add(ms.context("kill the leader of blixard")?);
         cluster.kill(leader)?;

@@ -27,6 +27,8 @@ use leader_term::LeaderTerm;
 
 /// Maximum wait between two rounds of the leader. Nodes that have stopped answering are noticed only in a round.
 const TICK: Duration = Duration::from_millis(250);
+/// Maximum wait of a node that does not lead. The watchdog expects turns of the loop from each node.
+const FOLLOWER_TICK: Duration = Duration::from_secs(5);
 /// Minimum wait between two rounds. Changes in this time are handled together, which saves work when there are many
 /// writes.
 const GATHER: Duration = Duration::from_millis(10);
@@ -78,6 +80,9 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
             }
         } else if leader_term.take().is_some() {
             tracing::info!(leader = ?view.leader.map(|leader| leader.0), "this node is no longer the leader");
+        }
+        if leader_term.is_none() && raft.wait_as_follower(FOLLOWER_TICK).await {
+            continue;
         }
         E::sleep(GATHER).await;
         let awaits_learners = view.is_leader() && !view.learners.is_empty();

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use blixard_core::NodeId;
 
 /// Interval of hellos to all while this node has no contact with a leader or is leaving, or after a change of its
-/// addresses.
-const URGENT_EVERY: Duration = Duration::from_secs(1);
+/// addresses. It is a little shorter than the second between two checks, so that no check comes too early.
+const URGENT_EVERY: Duration = Duration::from_millis(900);
 /// Interval at which a node behind a NAT asks for its public address. NATs forget mappings, and their addresses change.
 const NAT_EVERY: Duration = Duration::from_secs(30);
 /// Interval at which a leader asks silent members whether they have continued without it.

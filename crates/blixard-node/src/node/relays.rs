@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -15,9 +14,6 @@ use crate::config::{NodeConfig, RelayConfig, RelayMode};
 use blixard_consensus::Raft;
 use blixard_runtime::tasks;
 use blixard_transport::{Transport, relay};
-
-/// Interval at which the node checks that its relay still answers.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Starts this node's own relay, if it is configured to have one.
 pub(super) async fn start_own(config: &NodeConfig, transport: &Transport, tasks: &mut Tasks) -> anyhow::Result<()> {
@@ -39,7 +35,7 @@ fn preferred(own: &[String], members: &[Member]) -> Vec<String> {
     own.iter().chain(used.into_iter().map(|(relay, _)| relay)).cloned().collect()
 }
 
-/// Keeps this node reachable through a relay, as long as it runs.
+/// Keeps this node reachable through a relay, as long as it runs. Checks every second that the relay still answers.
 pub(super) async fn keep_relays(
     config: RelayConfig,
     raft: Raft,
@@ -70,7 +66,7 @@ pub(super) async fn keep_relays(
             has_caught_up = true;
             transport.forget_passes();
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(tasks::until_next_second()).await;
     }
 }
 

@@ -27,8 +27,6 @@ use blixard_runtime::clock;
 use blixard_runtime::tasks;
 use blixard_transport::{PeerAddress, Registry, Transport, relay};
 
-/// Interval at which a node checks its record in the cluster and its contact with a leader.
-const UPKEEP_EVERY: Duration = Duration::from_secs(1);
 /// Number of non-voting members that receive a hello in one round.
 const HELLO_OTHERS: usize = 5;
 /// Interval at which a node with a leader checks that it is still in contact.
@@ -207,8 +205,8 @@ pub(super) async fn end_when_documents_fail(documents: Documents, end: watch::Se
     end.send_replace(Some(Ended::Failed(format!("the document store has failed: {reason:#}"))));
 }
 
-/// Keeps this node's record up to date. While there is no leader, it searches for members that the replica lacks. Ends
-/// the node when the cluster has removed it, or when it cannot continue.
+/// Checks this node's record every second, and keeps it up to date. While there is no leader, it searches for members
+/// that the replica lacks. Ends the node when the cluster has removed it, or when it cannot continue.
 pub(super) async fn keep_membership(
     me: ThisNode,
     data: Arc<DataDir>,
@@ -318,8 +316,9 @@ pub(super) async fn keep_membership(
             }
         }
         let mut applied = me.raft.watch();
-        tokio::time::sleep(BATCH_TIME).await;
-        let _ = tokio::time::timeout(UPKEEP_EVERY, applied.changed()).await;
+        if tokio::time::timeout(tasks::until_next_second(), applied.changed()).await.is_ok() {
+            tokio::time::sleep(BATCH_TIME).await;
+        }
     }
 }
 

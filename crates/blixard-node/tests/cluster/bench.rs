@@ -307,13 +307,19 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Reads one of a node's own metrics from its HTTP server.
-pub(crate) async fn metric(config: &NodeConfig, name: &str) -> u64 {
+/// Reads a node's own metrics from its HTTP server.
+pub(crate) async fn metrics(config: &NodeConfig) -> String {
     let address = std::net::SocketAddr::new(config.bind.ip(), config.bind.port() + HTTP_PORT_OFFSET);
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
+    text
+}
+
+/// Reads one of these metrics.
+pub(crate) async fn metric(config: &NodeConfig, name: &str) -> u64 {
+    let text = metrics(config).await;
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no metric {name} in {text}")).parse().unwrap()
 }

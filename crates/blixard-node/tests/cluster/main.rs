@@ -10,6 +10,7 @@ mod consensus;
 mod discovery;
 mod documents;
 mod hostile;
+mod idle;
 mod images;
 mod joining;
 mod lazy;
