@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_consensus::Raft;
-use blixard_core::NodeId;
+use blixard_core::{Node, NodeId};
 use blixard_transport::{Protocol, Transport};
 
 /// Interval at which the connections are asked for. The transport ends those that are unused for a minute.
@@ -16,20 +16,27 @@ const RENEW_EVERY: Duration = Duration::from_secs(30);
 /// Largest cluster in which all members stay connected.
 const ALL_PAIRS_MEMBERS_MAX: usize = 10;
 
-/// Returns the members that this node dials. Of two nodes, the one with the lower number dials.
-fn dialled(me: NodeId, members: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
+/// Returns the members with which this node stays connected.
+fn partners(me: NodeId, members: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let group = if members.len() <= ALL_PAIRS_MEMBERS_MAX { members } else { voters };
-    group.iter().copied().filter(|node| *node > me && group.contains(&me)).collect()
+    group.iter().copied().filter(|node| *node != me && group.contains(&me)).collect()
 }
 
 /// Keeps the connections as long as the node runs.
 pub(super) async fn keep_connections(me: NodeId, raft: Raft, transport: Transport) {
     loop {
         tokio::time::sleep(RENEW_EVERY).await;
-        let voters = raft.view().voters;
+        let (voters, connected) = (raft.view().voters, transport.round_trips());
         let peers: Vec<_> = raft.read(|state| {
-            let nodes = dialled(me, &state.nodes.keys().copied().collect(), &voters);
-            nodes.iter().filter_map(|node| Some(state.nodes.get(node)?.endpoint)).collect()
+            let partners = partners(me, &state.nodes.keys().copied().collect(), &voters);
+            // The lower number keeps the connection. Without one both dial, because a firewall may stop one of them.
+            let is_dialled = |node: &&Node| node.id > me || !connected.contains_key(&node.endpoint);
+            partners
+                .iter()
+                .filter_map(|node| state.nodes.get(node))
+                .filter(is_dialled)
+                .map(|node| node.endpoint)
+                .collect()
         });
         // A member that is away is tried again in the next round.
         futures::future::join_all(peers.into_iter().map(|peer| transport.connect(peer, Protocol::Raft))).await;
@@ -44,8 +51,8 @@ mod tests {
     fn all_pairs_of_a_small_cluster_stay_connected_and_the_voters_of_a_large_one() {
         let pairs = |size: u64| {
             let (members, voters) = ((1..=size).map(NodeId).collect(), [2, 5, 9].map(NodeId).into());
-            let of = |me| dialled(NodeId(me), &members, &voters).into_iter().map(move |peer| (me, peer.0));
-            (1..=size).flat_map(of).collect::<Vec<_>>()
+            let of = |me| partners(NodeId(me), &members, &voters).into_iter().map(move |peer| (me, peer.0));
+            (1..=size).flat_map(of).filter(|(me, peer)| me <= peer).collect::<Vec<_>>()
         };
         assert_eq!(pairs(10).len(), 45);
         assert_eq!(pairs(11), [(2, 5), (2, 9), (5, 9)]);
