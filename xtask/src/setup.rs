@@ -66,6 +66,12 @@ pub enum Tool {
     Mmdebstrap,
     /// `mke2fs`: makes a file system from a folder.
     Mke2fs,
+    /// `sfdisk`: writes partition tables.
+    Sfdisk,
+    /// `mformat`, with `mcopy`: makes a FAT file system without a mount.
+    Mtools,
+    /// `openssl`: makes the certificate of a local HTTPS server.
+    Openssl,
     /// `chromium`: shows the web dashboard in tests.
     Chromium,
     /// `chromedriver`: lets tests control Chromium.
@@ -106,9 +112,11 @@ pub const FUZZ: &[Tool] = &[Tool::Cxx];
 /// Tools for the task `schema`.
 pub const SCHEMA: &[Tool] = &[Tool::Python];
 /// Tools for building the Debian image.
-pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs];
+pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk, Tool::Mtools, Tool::QemuImg];
+/// Tools for the task `boot`.
+pub const DISTRIBUTIONS: &[Tool] = &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE];
+pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, DISTRIBUTIONS];
 
 impl Tool {
     /// Returns the program's name on the PATH.
@@ -141,6 +149,9 @@ impl Tool {
             Self::Ovmf => "OVMF",
             Self::Mmdebstrap => "mmdebstrap",
             Self::Mke2fs => "mke2fs",
+            Self::Sfdisk => "sfdisk",
+            Self::Mtools => "mformat",
+            Self::Openssl => "openssl",
             Self::Chromium => "chromium",
             Self::Chromedriver => "chromedriver",
         }
@@ -218,6 +229,11 @@ impl Tool {
             (Self::Mmdebstrap, Debian | Ubuntu) => "mmdebstrap",
             (Self::Mmdebstrap, _) => return None,
             (Self::Mke2fs, _) => "e2fsprogs",
+            (Self::Sfdisk, Debian | Ubuntu) => "fdisk",
+            (Self::Sfdisk, Alpine) => "sfdisk",
+            (Self::Sfdisk, Fedora | Arch) => "util-linux",
+            (Self::Mtools, _) => "mtools",
+            (Self::Openssl, _) => "openssl",
             (Self::Chromium, _) | (Self::Chromedriver, Arch) => "chromium",
             (Self::Chromedriver, Debian) => "chromium-driver",
             (Self::Chromedriver, Ubuntu | Alpine) => "chromium-chromedriver",

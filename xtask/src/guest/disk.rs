@@ -14,15 +14,10 @@ use super::unpacked_program;
 use crate::process;
 use anyhow::{Context, Result, bail};
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
 const SECTOR_BYTES: usize = 512;
-/// Offset of the partition table in the first sector.
-const PARTITION_TABLE_AT: u64 = 446;
-/// Size of the partition for a system.
-const SYSTEM_BYTES: u64 = 2 << 30;
 /// First sector of the kernel, to which the start of the initramfs is also aligned: 1 MiB, the usual start of a first
 /// partition.
 const ALIGNMENT_SECTORS: usize = 2048;
@@ -31,15 +26,14 @@ const ALIGNMENT_BYTES: usize = ALIGNMENT_SECTORS * SECTOR_BYTES;
 /// QEMU.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet panic=-1";
 
-/// Writes the disk image in qcow2 format. With `system`, a partition with the content of that folder follows, which the
-/// kernel mounts as its root.
-pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], system: Option<&Path>, target: &Path) -> Result<()> {
+/// Writes the disk image in qcow2 format.
+pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], target: &Path) -> Result<()> {
     let modules = ["usr/lib/grub/i386-pc", "lib/grub/i386-pc"].map(|path| root.join(path));
     let modules = modules.iter().find(|folder| folder.is_dir()).context("the packages contain no GRUB for BIOS")?;
     let layout = Layout::of(kernel.len(), initrd.len());
     let commands = target.with_extension("grub");
     let core = target.with_extension("core");
-    fs::write(&commands, layout.commands(system.is_some())).with_context(|| format!("write {}", commands.display()))?;
+    fs::write(&commands, layout.commands()).with_context(|| format!("write {}", commands.display()))?;
     let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu", "usr/lib64", "usr/lib", "lib"];
     let libraries = libraries.map(|path| root.join(path).display().to_string()).join(":");
     let mut command = Command::new(unpacked_program(root, &["grub-mkimage", "grub2-mkimage"])?);
@@ -50,9 +44,6 @@ pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], system: Option<&Pa
     let raw = layout.disk(&read(&modules.join("boot.img"))?, &read(&core)?, kernel, initrd)?;
     let raw_file = target.with_extension("raw");
     fs::write(&raw_file, raw).with_context(|| format!("write {}", raw_file.display()))?;
-    if let Some(system) = system {
-        add_partition(&raw_file, system)?;
-    }
     let part = target.with_extension("part");
     let mut convert = Command::new("qemu-img");
     process::output(convert.args(["convert", "-f", "raw", "-O", "qcow2"]).arg(&raw_file).arg(&part))?;
@@ -61,22 +52,6 @@ pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], system: Option<&Pa
         fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))?;
     }
     Ok(())
-}
-
-/// Appends an ext4 partition with the content of a folder. This needs no mount.
-fn add_partition(disk: &Path, content: &Path) -> Result<()> {
-    let file = fs::File::options().write(true).open(disk)?;
-    let start = file.metadata()?.len();
-    file.set_len(start + SYSTEM_BYTES)?;
-    let sectors = |bytes: u64| u32::try_from(bytes / SECTOR_BYTES as u64).map(u32::to_le_bytes);
-    // An active partition of type Linux, with addresses in sectors only.
-    let entry = [[0x80, 0xfe, 0xff, 0xff], [0x83, 0xfe, 0xff, 0xff], sectors(start)?, sectors(SYSTEM_BYTES)?].concat();
-    let mut table = [0; 64];
-    table[..entry.len()].copy_from_slice(&entry);
-    file.write_all_at(&table, PARTITION_TABLE_AT)?;
-    let mut command = Command::new("mke2fs");
-    command.args(["-q", "-F", "-t", "ext4", "-E", &format!("offset={start},nodiscard"), "-d"]).arg(content).arg(disk);
-    process::output(command.arg(format!("{}k", SYSTEM_BYTES >> 10))).map(drop)
 }
 
 fn read(file: &Path) -> Result<Vec<u8>> {
@@ -102,13 +77,12 @@ impl Layout {
     ///
     /// The kernel starts at its 16-bit entry. For the 32-bit entry GRUB moves all memory that the kernel requests, byte
     /// by byte. On an emulated processor that takes a third of the whole boot.
-    fn commands(&self, has_system: bool) -> String {
-        let root = if has_system { " root=/dev/vda1 rw" } else { "" };
+    fn commands(&self) -> String {
         let Self { kernel_sectors, initrd_start, initrd_sectors } = self;
         format!(
             "serial --unit=0 --speed=115200\n\
              terminal_output serial\n\
-             linux16 (hd0){ALIGNMENT_SECTORS}+{kernel_sectors} {KERNEL_ARGUMENTS}{root}\n\
+             linux16 (hd0){ALIGNMENT_SECTORS}+{kernel_sectors} {KERNEL_ARGUMENTS}\n\
              initrd16 (hd0){initrd_start}+{initrd_sectors}\n\
              boot\n"
         )
@@ -142,7 +116,7 @@ mod tests {
         let kernel = vec![1; ALIGNMENT_BYTES + 1];
         let initrd = vec![2; 700];
         let layout = Layout::of(kernel.len(), initrd.len());
-        let commands = layout.commands(false);
+        let commands = layout.commands();
         assert!(commands.contains("linux16 (hd0)2048+2049 "), "{commands}");
         assert!(commands.contains("initrd16 (hd0)6144+2\n"), "{commands}");
         let disk = layout.disk(&[3; 512], &[4; 600], &kernel, &initrd).unwrap();

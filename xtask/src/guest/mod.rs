@@ -154,7 +154,7 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     // The kernel unpacks the second archive over the first.
     let login = gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
     publish(folder, LOGIN_INITRD, &[&initrd[..], &login].concat())?;
-    disk::make(&packages.root, &image, &initrd, None, &folder.join(DISK)).context("build the disk image")?;
+    disk::make(&packages.root, &image, &initrd, &folder.join(DISK)).context("build the disk image")?;
     let mut outputs = Vec::new();
     for name in [KERNEL, INITRD, LOGIN_INITRD, DISK] {
         outputs.push(Output { name: name.to_owned(), bytes: fs::metadata(folder.join(name))?.len() });
