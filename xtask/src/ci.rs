@@ -5,7 +5,7 @@
 
 use crate::suite::{self, Timed};
 use crate::{
-    access, demo, dist, fuzz, guest, lint, package_cache, process, schema, setup, sim, tidy, upgrade, workspace_root,
+    demo, dist, fuzz, guest, lint, package_cache, process, scenarios, schema, setup, sim, tidy, upgrade, workspace_root,
 };
 use anyhow::{Context, Result, bail};
 use std::process::Command;
@@ -117,8 +117,14 @@ const STAGES: &[&[Step]] = &[
         depth: Depth::Deep,
     }],
     &[Step {
+        name: "boot",
+        run: |_, _| scenarios::boot(),
+        advice: "run `cargo xtask boot`; it shows the state and the last lines of each guest",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "access",
-        run: |_, _| access::run(),
+        run: |_, _| scenarios::access(),
         advice: "run `cargo xtask access`; it shows the output of each command that fails",
         depth: Depth::Deep,
     }],

@@ -8,7 +8,6 @@
 
 use std::path::{Path, PathBuf};
 
-pub mod access;
 mod backports;
 pub mod bench;
 pub mod ci;
@@ -23,6 +22,7 @@ mod interrupt;
 pub mod lint;
 mod package_cache;
 pub mod process;
+pub mod scenarios;
 pub mod schema;
 pub mod setup;
 pub mod sim;

@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    access, bench, ci, demo, dist, fuzz, grafana, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root,
+    bench, ci, demo, dist, fuzz, grafana, guest, lint, scenarios, schema, setup, sim, tidy, upgrade, workspace_root,
 };
 
 #[derive(Parser)]
@@ -80,6 +80,8 @@ enum Task {
     Grafana,
     /// Build release 0.1.0 from the git history, and upgrade a cluster of it to this version under load.
     Upgrade,
+    /// Build a Debian cloud image from packages, and boot it, the Debian installer, GRUB, iPXE and Memtest86+. Needs root.
+    Boot,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
     Access,
     /// Install the tools that the other tasks need (QEMU and a few more). Prints each command before it runs.
@@ -112,7 +114,8 @@ fn main() -> ExitCode {
         }
         Task::Schema => schema::run(),
         Task::Grafana => grafana::run(),
-        Task::Access => access::run(),
+        Task::Boot => scenarios::boot(),
+        Task::Access => scenarios::access(),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat()),

@@ -113,10 +113,10 @@ pub const FUZZ: &[Tool] = &[Tool::Cxx];
 pub const SCHEMA: &[Tool] = &[Tool::Python];
 /// Tools for building the Debian image.
 pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk, Tool::Mtools, Tool::QemuImg];
-/// Tools for the task `boot`.
-pub const DISTRIBUTIONS: &[Tool] = &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl];
+/// Tools for the tasks `boot` and `access`.
+pub const SCENARIOS: &[Tool] = &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, DISTRIBUTIONS];
+pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS];
 
 impl Tool {
     /// Returns the program's name on the PATH.

@@ -70,7 +70,7 @@ pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;
 pub use notification::{Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic};
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
-pub use reconcile::{Action, Ages, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
+pub use reconcile::{Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use rejection::Rejection;
 pub use schedule::{NodeVerdict, Verdict};

@@ -41,6 +41,25 @@ pub struct LocalView {
     pub lazy: BTreeSet<VmId>,
     /// Boot records that were made on this host.
     pub boots: BTreeMap<ImageId, BootRecord>,
+    /// VMs whose hypervisor runs, but whose guest does not execute.
+    pub halted: BTreeMap<VmId, Halted>,
+    /// VMs whose launch has failed for a reason of the host, with the number of such failures in a row.
+    pub host_failures: BTreeMap<VmId, u32>,
+}
+
+/// Condition of a guest that does not execute.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Halted {
+    reason: String,
+    is_temporary: bool,
+}
+
+impl Halted {
+    /// Creates the condition. A temporary one ends without a request of a user.
+    pub fn new(reason: String, is_temporary: bool) -> Self {
+        Self { reason, is_temporary }
+    }
 }
 
 /// A vm on this host.

@@ -71,7 +71,7 @@ pub struct VmOptions {
     pub firmware: Option<Firmware>,
     /// True if the user has chosen to boot the image as a CD.
     pub cdrom: bool,
-    /// True if the user has chosen a screen. A vm with a CD always has one.
+    /// True if the user has chosen a screen. A VM that boots from a disk or CD always has one.
     pub screen: bool,
     /// True if the first boot does not prepare the guest for `blixard vm ssh`.
     pub no_login: bool,

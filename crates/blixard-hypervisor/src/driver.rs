@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::equipment::{Equipment, GuestFacts, TunnelEnd};
 use crate::log::{LogChunk, LogPosition, LogSpan};
-use crate::observed::ObservedVm;
+use crate::observed::{Halt, ObservedVm};
 use crate::spec::{LaunchSpec, PortForward, SpecError};
 
 /// Runs vms on this host. Every call blocks. Threads can share a driver.
@@ -42,6 +42,11 @@ pub trait Driver: Send + Sync {
     /// Asks the agent in a running guest for facts. Returns none while the guest runs no agent.
     fn guest_facts(&self, _vm: &str) -> Result<Option<GuestFacts>, GuestError> {
         Ok(None)
+    }
+
+    /// Returns the reason why the guest of a running VM does not execute, such as a panic or a full disk.
+    fn halt(&self, _vm: &str) -> Option<Halt> {
+        None
     }
 
     /// Asks the guest to shut down, and forces it off after `timeout`. Returns when the guard has accepted the order;

@@ -10,8 +10,11 @@ pub struct Equipment {
     pub uefi: bool,
     /// True to offer the image as a CD, beside a disk that begins empty. The disk boots first once it can.
     pub cdrom: bool,
-    /// True for a graphics card, a keyboard and a pointer.
+    /// True for a video card, a keyboard and a tablet as pointer. Guests that boot from a disk always have the first
+    /// two.
     pub screen: bool,
+    /// System UUID in the guest's SMBIOS tables.
+    pub uuid: Option<[u8; 16]>,
     /// Public ssh key of an authority. With it, the first boot lets certificates of that authority log in as root
     /// through a tunnel, and installs the guest agent.
     pub login_authority: Option<String>,

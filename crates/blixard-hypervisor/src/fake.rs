@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::driver::{
     Capabilities, ConsoleError, Driver, LaunchError, ListError, LogError, RemoveError, SettleError, StopError,
 };
-use crate::folder::{ExitRecord, Folder, now_ms, read_record, write_record};
+use crate::exit::ExitRecord;
+use crate::folder::{Folder, now_ms, read_record, write_record};
 use crate::log::{self, LogChunk, LogPosition, LogSpan, LogWriter};
 use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
@@ -133,14 +134,14 @@ impl Shared {
                 (spec.name, spec.epoch, spec.run, spec.restarts, state)
             }
         };
-        let last_exit = folder.last_exit();
+        let last_exit = folder.last_exit().map(|exit| exit.reason());
         Some(ObservedVm { vm: vm.to_owned(), name, epoch, run, restarts, last_exit, state })
     }
 
     fn state(&self, consoles: &mut Consoles<'_>, folder: &Folder, spec: &LaunchSpec) -> Result<VmState, String> {
         let exit = folder.exit().map_err(|error| error.to_string())?;
         if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (spec.epoch, spec.run)) {
-            return Ok(VmState::Exited { reason: exit.reason, at_ms: exit.at_ms, ran_ms: exit.ran_ms });
+            return Ok(exit.state());
         }
         let record = run_record(folder).map_err(|error| format!("{RUN_FILE}: {error}"))?;
         let Some(record) = record.filter(|record| (record.epoch, record.run) == (spec.epoch, spec.run)) else {
@@ -149,7 +150,7 @@ impl Shared {
         if let Some(stop) = record.stop.as_ref().filter(|stop| stop.forced_ms <= now_ms()) {
             let reason = ExitReason::Forced { timeout_ms: stop.forced_ms - stop.ordered_ms };
             let exit = self.write_exit(consoles, folder, spec, reason).map_err(|error| error.to_string())?;
-            return Ok(VmState::Exited { reason: exit.reason, at_ms: exit.at_ms, ran_ms: exit.ran_ms });
+            return Ok(exit.state());
         }
         Ok(VmState::Running(Running {
             pid: 0,
@@ -176,7 +177,7 @@ impl Shared {
         let at_ms = now_ms();
         let since_ms = run_record(folder)?.map_or(at_ms, |record| record.since_ms);
         let ran_ms = at_ms.saturating_sub(since_ms);
-        let exit = ExitRecord { epoch: spec.epoch, run: spec.run, reason, at_ms, ran_ms };
+        let exit = ExitRecord::new(spec.epoch, spec.run, reason, at_ms, ran_ms).with_failure(None, folder.last_exit());
         folder.write_exit(&exit)?;
         for viewer in consoles.remove(&spec.vm).unwrap_or_default() {
             // A viewer that has disconnected needs no shutdown.

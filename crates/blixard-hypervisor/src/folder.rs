@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,13 +12,16 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::exit::ExitRecord;
 use crate::identity::ProcessIdentity;
-use crate::observed::{Accelerator, ExitReason};
+use crate::observed::{Accelerator, Halt};
 use crate::qmp::Settling;
 use crate::spec::LaunchSpec;
 
 /// Maximum size of a record. A spec with the largest seed, escaped, stays well below it.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
+/// Size of the record of a halt. It holds the longest reason, also if each of its characters is escaped.
+const HALT_BYTES: usize = 1024;
 /// Time limit for connecting to a socket of a guard or hypervisor.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,6 +37,7 @@ const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
 const EXIT_FILE: &str = "exit.json";
 const LAST_EXIT_FILE: &str = "last-exit.json";
+const HALT_FILE: &str = "halt.json";
 const LOCK_FILE: &str = "lock";
 const GUARD_STDERR_FILE: &str = "guard.stderr";
 
@@ -116,16 +120,6 @@ pub(crate) struct GuardRecord {
     pub(crate) unlimited: Option<String>,
 }
 
-/// Record of the end of a run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ExitRecord {
-    pub(crate) epoch: u64,
-    pub(crate) run: u64,
-    pub(crate) reason: ExitReason,
-    pub(crate) at_ms: u64,
-    pub(crate) ran_ms: u64,
-}
-
 /// Error for a record that exists but cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{file}: {detail}")]
@@ -197,9 +191,16 @@ impl Folder {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        for file in
-            [GUARD_FILE, PLAN_FILE, CONTROL_SOCKET, CONSOLE_SOCKET, MONITOR_SOCKET, AGENT_SOCKET, GUARD_STDERR_FILE]
-        {
+        for file in [
+            GUARD_FILE,
+            HALT_FILE,
+            PLAN_FILE,
+            CONTROL_SOCKET,
+            CONSOLE_SOCKET,
+            MONITOR_SOCKET,
+            AGENT_SOCKET,
+            GUARD_STDERR_FILE,
+        ] {
             match fs::remove_file(self.path.join(file)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -208,9 +209,24 @@ impl Folder {
         Ok(())
     }
 
-    /// Returns the exit reason of the previous run. It is only displayed, so an unreadable record counts as none.
-    pub(crate) fn last_exit(&self) -> Option<ExitReason> {
-        self.read::<ExitRecord>(LAST_EXIT_FILE).ok().flatten().map(|exit| exit.reason)
+    /// Returns the end of the previous run. A VM can run without it, so an unreadable record counts as none.
+    pub(crate) fn last_exit(&self) -> Option<ExitRecord> {
+        self.read(LAST_EXIT_FILE).ok().flatten()
+    }
+
+    /// Returns the reason why the guest does not execute. Guards of earlier releases record none.
+    pub(crate) fn halt(&self) -> Option<Halt> {
+        self.read(HALT_FILE).ok().flatten().flatten()
+    }
+
+    /// Records a halt or its end. The record has a fixed size and is overwritten in place, because a full disk is one
+    /// of the reasons.
+    pub(crate) fn write_halt(&self, halt: Option<&Halt>) -> io::Result<()> {
+        let mut content = serde_json::to_vec(&halt)?;
+        content.resize(HALT_BYTES, b' ');
+        let mut options = OpenOptions::new();
+        options.create(true).truncate(false).write(true).mode(0o600);
+        options.open(self.path.join(HALT_FILE))?.write_all_at(&content, 0)
     }
 
     /// Takes the lock that a vm's guard holds. Returns none when another process holds it.

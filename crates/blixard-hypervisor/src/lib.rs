@@ -41,6 +41,7 @@
 //! | `plan.json` | driver | the guard's instructions: program, arguments, files, control group |
 //! | `guard.json` | guard | process ids with start times (to detect reused ids), state, and missing confinement with its reason |
 //! | `exit.json` | guard, or driver if the guard could not | exit reason of the run |
+//! | `halt.json` | guard | the reason why the guest does not execute although its hypervisor runs, or `null` |
 //! | `disk.qcow2` | driver, then the guest | the vm's own disk, on top of the read-only base |
 //! | `seed.img` | driver | cloud-init's NoCloud seed |
 //! | `console-<position>.log` | guard | the console log, two files of 2 MiB at most |
@@ -50,7 +51,7 @@
 //! | `lock` | guard | a file lock held while the guard lives: a vm never has two guards |
 //! | `guard.stderr` | guard | panic messages, otherwise empty |
 //!
-//! Each record names its epoch and run and is replaced atomically; a record of another run is ignored. So the state of
+//! The other records name their epoch and run and are replaced atomically; a record of another run is ignored. So the state of
 //! a vm follows from its files and from the processes that they name, even after an interruption at any point:
 //!
 //! ```text
@@ -76,6 +77,7 @@ pub mod decoders;
 mod disk;
 mod driver;
 mod equipment;
+mod exit;
 mod fake;
 mod folder;
 pub mod guard;
@@ -103,7 +105,7 @@ pub use equipment::{Equipment, GuestFacts, TunnelEnd};
 pub use fake::{FakeDriver, FakeScript};
 pub use host::{HostFacts, probe, probe_kvm, probe_limits};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
-pub use observed::{Accelerator, Confinement, ExitReason, Limits, ObservedVm, Privileges, Running, VmState};
+pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};
 pub use spec::{

@@ -1,7 +1,8 @@
 //! Derives the state of a vm from the records in its folder and the processes that they name.
 
 use crate::confinement;
-use crate::folder::{DISK_FILE, ExitRecord, Folder, GuardRecord, now_ms};
+use crate::exit::ExitRecord;
+use crate::folder::{DISK_FILE, Folder, GuardRecord, now_ms};
 use crate::identity::boot_id;
 use crate::observed::{ExitReason, ObservedVm, Running, VmState};
 
@@ -34,7 +35,7 @@ pub(crate) fn observe(folder: &Folder, id: &str, is_locked: bool) -> Option<Obse
         Err(error) => (String::new(), 0, 0, 0, Err(error.to_string())),
     };
     let (state, guard) = result.unwrap_or_else(|detail| (VmState::Damaged { detail }, None));
-    let last_exit = folder.last_exit();
+    let last_exit = folder.last_exit().map(|exit| exit.reason());
     Some(Observation { vm: ObservedVm { vm: id.to_owned(), name, epoch, run, restarts, last_exit, state }, guard })
 }
 
@@ -57,19 +58,18 @@ fn state(folder: &Folder, epoch: u64, run: u64, is_locked: bool) -> Result<(VmSt
     let has_restarted = boot_id().is_ok_and(|boot_id| boot_id != record.guard.boot_id);
     let reason = if has_restarted { ExitReason::HostRestarted } else { ExitReason::GuardDied };
     let at_ms = now_ms();
-    let ran_ms = at_ms.saturating_sub(record.since_ms);
-    let exit = ExitRecord { epoch, run, reason: reason.clone(), at_ms, ran_ms };
+    let exit = ExitRecord::new(epoch, run, reason, at_ms, at_ms.saturating_sub(record.since_ms));
     if is_locked {
         // If the record cannot be written (full disk), the next observation returns the same state with a later time.
         let _ = folder.write_exit(&exit);
     }
-    Ok((VmState::Exited { reason, at_ms, ran_ms }, None))
+    Ok((exit.state(), None))
 }
 
 fn ended(folder: &Folder, epoch: u64, run: u64) -> Result<Option<VmState>, String> {
     let exit = folder.exit().map_err(|error| error.to_string())?;
     let exit = exit.filter(|exit| (exit.epoch, exit.run) == (epoch, run));
-    Ok(exit.map(|exit| VmState::Exited { reason: exit.reason, at_ms: exit.at_ms, ran_ms: exit.ran_ms }))
+    Ok(exit.map(|exit| exit.state()))
 }
 
 fn running(record: &GuardRecord) -> Running {

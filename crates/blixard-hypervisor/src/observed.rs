@@ -65,6 +65,16 @@ pub struct Running {
     pub confinement: Confinement,
 }
 
+/// Condition of a guest that does not execute, although its hypervisor runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Halt {
+    /// Cause, for people.
+    pub reason: String,
+    /// True if the guest continues by itself once the cause is gone.
+    pub is_temporary: bool,
+}
+
 /// Accelerator that executes a guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -164,6 +174,11 @@ pub enum ExitReason {
         /// Reason for the failure.
         detail: String,
     },
+    /// The guest panicked, kept resetting, or was stopped by an error of the hypervisor.
+    GuestFailed {
+        /// Description of the failure.
+        detail: String,
+    },
 }
 
 impl ExitReason {
@@ -192,6 +207,7 @@ impl fmt::Display for ExitReason {
             ExitReason::GuardDied => f.write_str("the guard died"),
             ExitReason::HostRestarted => f.write_str("the host was restarted"),
             ExitReason::LaunchFailed { detail } => write!(f, "the launch failed: {detail}"),
+            ExitReason::GuestFailed { detail } => f.write_str(detail),
         }
     }
 }

@@ -6,8 +6,8 @@
 //! root:
 //!
 //! ```text
-//! sector 0         1 ..                 2048 ..        after it, at a multiple of 2048
-//!        boot.img  core.img             kernel         initramfs
+//! sector 0         1 ..                 2048 ..        after it, each at a multiple of 2048
+//!        boot.img  core.img             kernel         initramfs, font
 //! ```
 
 use super::unpacked_program;
@@ -25,12 +25,25 @@ const ALIGNMENT_BYTES: usize = ALIGNMENT_SECTORS * SECTOR_BYTES;
 /// `quiet` keeps the console free for the guest's own lines. `panic=-1` restarts at once, and `-no-reboot` then ends
 /// QEMU.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet panic=-1";
+const VIDEO_MODULES: [&str; 4] = ["all_video", "gfxterm", "font", "echo"];
+
+/// Terminal on which GRUB writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Terminal {
+    Serial,
+    /// Graphics and the serial console, as in Debian's cloud images. GRUB then needs a video card.
+    Graphical,
+}
 
 /// Writes the disk image in qcow2 format.
-pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], target: &Path) -> Result<()> {
+pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], terminal: Terminal, target: &Path) -> Result<()> {
+    let (font, video_modules) = match terminal {
+        Terminal::Serial => (vec![], &[][..]),
+        Terminal::Graphical => (read(&root.join("usr/share/grub/unicode.pf2"))?, &VIDEO_MODULES[..]),
+    };
     let modules = ["usr/lib/grub/i386-pc", "lib/grub/i386-pc"].map(|path| root.join(path));
     let modules = modules.iter().find(|folder| folder.is_dir()).context("the packages contain no GRUB for BIOS")?;
-    let layout = Layout::of(kernel.len(), initrd.len());
+    let layout = Layout::of(kernel.len(), initrd.len(), font.len());
     let commands = target.with_extension("grub");
     let core = target.with_extension("core");
     fs::write(&commands, layout.commands()).with_context(|| format!("write {}", commands.display()))?;
@@ -40,8 +53,8 @@ pub(super) fn make(root: &Path, kernel: &[u8], initrd: &[u8], target: &Path) -> 
     // The program's libraries also come from the packages, because this machine may not have them.
     command.env("LD_LIBRARY_PATH", libraries).args(["--format=i386-pc", "--prefix=(hd0)"]);
     command.arg("--directory").arg(modules).arg("--config").arg(&commands).arg("--output").arg(&core);
-    process::output(command.args(["biosdisk", "linux16", "serial"]))?;
-    let raw = layout.disk(&read(&modules.join("boot.img"))?, &read(&core)?, kernel, initrd)?;
+    process::output(command.args(["biosdisk", "linux16", "serial"]).args(video_modules))?;
+    let raw = layout.disk(&read(&modules.join("boot.img"))?, &read(&core)?, [kernel, initrd, &font])?;
     let raw_file = target.with_extension("raw");
     fs::write(&raw_file, raw).with_context(|| format!("write {}", raw_file.display()))?;
     let part = target.with_extension("part");
@@ -64,13 +77,23 @@ struct Layout {
     kernel_sectors: usize,
     initrd_start: usize,
     initrd_sectors: usize,
+    font_start: usize,
+    font_sectors: usize,
 }
 
 impl Layout {
-    fn of(kernel_bytes: usize, initrd_bytes: usize) -> Self {
+    fn of(kernel_bytes: usize, initrd_bytes: usize, font_bytes: usize) -> Self {
         let kernel_sectors = kernel_bytes.div_ceil(SECTOR_BYTES);
         let initrd_start = ALIGNMENT_SECTORS + kernel_sectors.next_multiple_of(ALIGNMENT_SECTORS);
-        Self { kernel_sectors, initrd_start, initrd_sectors: initrd_bytes.div_ceil(SECTOR_BYTES) }
+        let initrd_sectors = initrd_bytes.div_ceil(SECTOR_BYTES);
+        let font_start = initrd_start + initrd_sectors.next_multiple_of(ALIGNMENT_SECTORS);
+        Self {
+            kernel_sectors,
+            initrd_start,
+            initrd_sectors,
+            font_start,
+            font_sectors: font_bytes.div_ceil(SECTOR_BYTES),
+        }
     }
 
     /// Returns the commands that GRUB runs. Its errors go to the serial console, where the user sees them.
@@ -78,26 +101,33 @@ impl Layout {
     /// The kernel starts at its 16-bit entry. For the 32-bit entry GRUB moves all memory that the kernel requests, byte
     /// by byte. On an emulated processor that takes a third of the whole boot.
     fn commands(&self) -> String {
-        let Self { kernel_sectors, initrd_start, initrd_sectors } = self;
+        let Self { kernel_sectors, initrd_start, initrd_sectors, font_start, font_sectors } = self;
+        let terminal = match font_sectors {
+            0 => "terminal_output serial".to_owned(),
+            _ => {
+                format!("loadfont (hd0){font_start}+{font_sectors}\nterminal_output gfxterm serial\necho Loading Linux")
+            }
+        };
         format!(
             "serial --unit=0 --speed=115200\n\
-             terminal_output serial\n\
+             {terminal}\n\
              linux16 (hd0){ALIGNMENT_SECTORS}+{kernel_sectors} {KERNEL_ARGUMENTS}\n\
              initrd16 (hd0){initrd_start}+{initrd_sectors}\n\
              boot\n"
         )
     }
 
-    fn disk(&self, boot: &[u8], core: &[u8], kernel: &[u8], initrd: &[u8]) -> Result<Vec<u8>> {
+    fn disk(&self, boot: &[u8], core: &[u8], [kernel, initrd, font]: [&[u8]; 3]) -> Result<Vec<u8>> {
         if boot.len() != SECTOR_BYTES {
             bail!("GRUB's boot.img has {} bytes instead of one sector", boot.len());
         }
         if SECTOR_BYTES + core.len() > ALIGNMENT_BYTES {
             bail!("GRUB's core has {} bytes, too many to fit before the kernel", core.len());
         }
-        let end = (self.initrd_start + self.initrd_sectors) * SECTOR_BYTES;
+        let end = (self.font_start + self.font_sectors) * SECTOR_BYTES;
         let mut disk = vec![0; end.next_multiple_of(ALIGNMENT_BYTES)];
-        let parts = [(0, boot), (1, core), (ALIGNMENT_SECTORS, kernel), (self.initrd_start, initrd)];
+        let parts =
+            [(0, boot), (1, core), (ALIGNMENT_SECTORS, kernel), (self.initrd_start, initrd), (self.font_start, font)];
         for (sector, part) in parts {
             let start = sector * SECTOR_BYTES;
             disk[start..start + part.len()].copy_from_slice(part);
@@ -115,11 +145,11 @@ mod tests {
     fn parts_are_at_the_sectors_of_the_commands() {
         let kernel = vec![1; ALIGNMENT_BYTES + 1];
         let initrd = vec![2; 700];
-        let layout = Layout::of(kernel.len(), initrd.len());
+        let layout = Layout::of(kernel.len(), initrd.len(), 0);
         let commands = layout.commands();
         assert!(commands.contains("linux16 (hd0)2048+2049 "), "{commands}");
         assert!(commands.contains("initrd16 (hd0)6144+2\n"), "{commands}");
-        let disk = layout.disk(&[3; 512], &[4; 600], &kernel, &initrd).unwrap();
+        let disk = layout.disk(&[3; 512], &[4; 600], [&kernel, &initrd, &[]]).unwrap();
         assert_eq!((disk[511], disk[512], disk[1111], disk[1112]), (3, 4, 4, 0));
         assert_eq!((disk[ALIGNMENT_BYTES], disk[2 * ALIGNMENT_BYTES]), (1, 1));
         assert_eq!((disk[6144 * 512], disk[6144 * 512 + 699], disk[6144 * 512 + 700]), (2, 2, 0));
@@ -128,8 +158,8 @@ mod tests {
 
     #[test]
     fn core_that_overlaps_the_kernel_is_rejected() {
-        let layout = Layout::of(1, 1);
-        assert!(layout.disk(&[0; 512], &vec![0; ALIGNMENT_BYTES - 512], &[0], &[0]).is_ok());
-        assert!(layout.disk(&[0; 512], &vec![0; ALIGNMENT_BYTES - 511], &[0], &[0]).is_err());
+        let layout = Layout::of(1, 1, 0);
+        assert!(layout.disk(&[0; 512], &vec![0; ALIGNMENT_BYTES - 512], [&[0], &[0], &[]]).is_ok());
+        assert!(layout.disk(&[0; 512], &vec![0; ALIGNMENT_BYTES - 511], [&[0], &[0], &[]]).is_err());
     }
 }

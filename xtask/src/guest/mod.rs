@@ -1,8 +1,9 @@
 //! Builds a tiny bootable Linux guest in `target/guest`, for tests and the demo.
 //!
 //! The folder contains `vmlinuz` (the distribution's kernel), `initrd.gz` (busybox, drivers and a few scripts),
-//! `disk.qcow2` (both, with a boot loader), `initrd-login.gz` (with an ssh server) and `guest.json` (a record of the
-//! sources). Packages are downloaded and unpacked, never installed. Nothing is built when the same recipe has made the
+//! `disk.qcow2` (both, with a boot loader), `disk-gfxterm.qcow2` (the same, with a graphical terminal),
+//! `initrd-login.gz` (with an ssh server) and `guest.json` (a record of the sources).
+//! Packages are downloaded and unpacked, never installed. Nothing is built when the same recipe has made the
 //! existing files.
 //!
 //! ```text
@@ -46,6 +47,7 @@ pub(crate) const INITRD: &str = "initrd.gz";
 /// File name of the initial ramdisk that also has an ssh server, below [`folder`].
 pub(crate) const LOGIN_INITRD: &str = "initrd-login.gz";
 const DISK: &str = "disk.qcow2";
+const GRAPHICAL_DISK: &str = "disk-gfxterm.qcow2";
 
 /// Sources that determine the output. A change in one of them makes the existing files stale.
 const RECIPE: &[&str] = &[
@@ -97,6 +99,11 @@ pub(crate) fn write_long_disk(path: &Path, bytes: u64) -> Result<()> {
 /// Returns the folder of the guest that [`run`] builds.
 pub(crate) fn folder() -> PathBuf {
     workspace_root().join("target/guest")
+}
+
+/// Returns a folder with the unpacked packages of systems that boot by themselves, and of a web server.
+pub(crate) fn bootable_packages() -> Result<PathBuf> {
+    Ok(packages::fetch(packages::for_scenarios, &folder().join("bootable"), false)?.root)
 }
 
 /// `cargo xtask guest`: builds missing or stale files, and boots the guest if `check` is set.
@@ -154,9 +161,12 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     // The kernel unpacks the second archive over the first.
     let login = gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
     publish(folder, LOGIN_INITRD, &[&initrd[..], &login].concat())?;
-    disk::make(&packages.root, &image, &initrd, &folder.join(DISK)).context("build the disk image")?;
+    for (name, terminal) in [(DISK, disk::Terminal::Serial), (GRAPHICAL_DISK, disk::Terminal::Graphical)] {
+        disk::make(&packages.root, &image, &initrd, terminal, &folder.join(name))
+            .with_context(|| format!("build {name}"))?;
+    }
     let mut outputs = Vec::new();
-    for name in [KERNEL, INITRD, LOGIN_INITRD, DISK] {
+    for name in [KERNEL, INITRD, LOGIN_INITRD, DISK, GRAPHICAL_DISK] {
         outputs.push(Output { name: name.to_owned(), bytes: fs::metadata(folder.join(name))?.len() });
     }
     let record = Record {

@@ -139,6 +139,7 @@ pub(super) fn for_booting(distribution: Distribution) -> Result<Vec<String>> {
             "kernel-modules-core",
             "kernel-modules",
             "busybox",
+            "grub2-common",
             "grub2-pc-modules",
             "grub2-tools-minimal",
             "device-mapper-libs",
@@ -162,6 +163,16 @@ pub(super) fn for_logins(distribution: Distribution) -> Result<Vec<String>> {
         Distribution::Fedora | Distribution::Alpine => owned(&["openssh-server"]),
         Distribution::Arch => owned(&["openssh"]),
     })
+}
+
+/// Returns Debian's installer, its packages with bootable CDs, and nginx.
+pub(super) fn for_scenarios(distribution: Distribution) -> Result<Vec<String>> {
+    if distribution != Distribution::Debian {
+        bail!("this task boots packages of Debian, and runs only there");
+    }
+    let names = process::text(Command::new("apt-cache").args(["pkgnames", "debian-installer-"]))?;
+    let installer = names.lines().filter(|name| name.ends_with("-netboot-amd64")).max();
+    Ok(owned(&[installer.context("apt knows no Debian installer")?, "grub-rescue-pc", "ipxe", "memtest86+", "nginx"]))
 }
 
 fn owned(names: &[&str]) -> Vec<String> {

@@ -12,7 +12,7 @@ impl Vm {
     }
 
     /// Returns true if the present run is over and only a user can begin another.
-    pub(super) fn is_run_over(&self) -> bool {
+    pub(crate) fn is_run_over(&self) -> bool {
         self.observed.as_ref().is_some_and(|observed| {
             let over = matches!(observed.phase, Phase::Stopped { .. } | Phase::Failed { retrying: false, .. });
             over && observed.run == self.desired.run

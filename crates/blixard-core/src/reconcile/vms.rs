@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Action, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan};
+use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan};
 use crate::limits::REASON_BYTES_MAX;
 use crate::{Change, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmId};
 
@@ -16,6 +16,14 @@ pub(crate) const BACKOFF_FIRST_MS: u64 = 1_000;
 pub(crate) const BACKOFF_MAX_MS: u64 = 60_000;
 /// Running time, in milliseconds, after which a guest counts as healthy. Its next failure counts as the first.
 pub(crate) const WELL_AFTER_MS: u64 = 10 * 60 * 1000;
+
+/// Launches in a row that may fail for a reason of the host, under any restart policy. They take a quarter of an hour.
+/// Then the VM counts as failed, which sends a notification.
+const HOST_FAILURES_MAX: u32 = 20;
+/// Guests that boot at once when a host resumes them, so that a slow host with many guests stays responsive.
+const BOOTING_MAX: usize = 4;
+/// Time after its launch, in milliseconds, for which a guest counts as booting.
+const BOOTING_MS: u64 = 3_000;
 
 /// Images that vms here need, with the purpose.
 pub(super) type Needs = BTreeMap<ImageId, Need>;
@@ -33,6 +41,7 @@ pub(super) fn plan_removed_node(local: &LocalView, plan: &mut Plan) {
 /// Plans the actions for every vm that is here or should be, and returns the images that they need.
 pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs, plan: &mut Plan) -> Needs {
     let mut needs = Needs::new();
+    let mut boot_slots = BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
     let ids: BTreeSet<VmId> = local.vms.keys().copied().chain(state.vms_on(me).map(|vm| vm.id)).collect();
     for id in ids {
         let here = local.vms.get(&id);
@@ -58,7 +67,19 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 let manifest = state.images.get(&vm.spec.image).map(|image| &image.manifest);
                 let is_bootable = local.bootable.contains(&vm.spec.image)
                     && manifest.is_some_and(|manifest| vm.spec.is_lazy(manifest));
-                let mut context = VmContext { me, vm, at, image, is_bootable, reads_lazily, now, plan };
+                let mut context = VmContext {
+                    me,
+                    vm,
+                    at,
+                    image,
+                    is_bootable,
+                    reads_lazily,
+                    halted: local.halted.get(&id),
+                    host_failures: local.host_failures.get(&id).copied(),
+                    boot_slots: &mut boot_slots,
+                    now,
+                    plan,
+                };
                 match vm.desired.power {
                     Power::On => context.on(found),
                     Power::Off => context.off(found),
@@ -72,6 +93,14 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
         }
     }
     needs
+}
+
+fn is_booting(vm: &LocalVm) -> bool {
+    match vm.state {
+        LocalVmState::Busy { what } => what == Order::Launch,
+        LocalVmState::Running { stopping, .. } => !stopping && vm.for_ms < BOOTING_MS,
+        _ => false,
+    }
 }
 
 /// Returns true if the files on this host belong to the vm's placement. A damaged record counts as belonging: it does
@@ -101,6 +130,11 @@ struct VmContext<'a> {
     is_bootable: bool,
     /// True if the guest reads the image while it is being fetched.
     reads_lazily: bool,
+    halted: Option<&'a Halted>,
+    /// Launches in a row that have failed for a reason of the host, if the last one did.
+    host_failures: Option<u32>,
+    /// Number of guests that this plan may still resume.
+    boot_slots: &'a mut usize,
     now: UnixMs,
     plan: &'a mut Plan,
 }
@@ -129,16 +163,18 @@ impl VmContext<'_> {
                 LocalVmState::Running { stopping, since } if found.run < desired => self.stop(found, *stopping, *since),
                 LocalVmState::Running { stopping, since } => self.report_running(found, *stopping, *since),
                 _ if found.run < desired => self.launch(0),
-                // The node stopped the guest for a reason of its own, such as a shutdown of the host, so the guest
-                // continues.
-                LocalVmState::Exited { requested: true, .. } => self.launch(found.restarts),
+                // The guest rebooted, or the node stopped it for a reason of its own, such as a shutdown of the host.
+                LocalVmState::Exited { requested: true, .. } => self.resume(found),
                 LocalVmState::Exited { clean, reason, at, ran_ms, .. } => {
                     let (at, ago_ms, ran_ms) = (*at, found.for_ms, *ran_ms);
                     self.ended(found, &Ending { is_failure: !clean, reason, at, ago_ms, ran_ms });
                 }
                 LocalVmState::LaunchFailed { reason, at } => {
-                    let (at, ago_ms) = (*at, found.for_ms);
-                    self.ended(found, &Ending { is_failure: true, reason, at, ago_ms, ran_ms: 0 });
+                    let ending = Ending { is_failure: true, reason, at: *at, ago_ms: found.for_ms, ran_ms: 0 };
+                    match self.host_failures {
+                        Some(failures) => self.host_failed(found, &ending, failures),
+                        None => self.ended(found, &ending),
+                    }
                 }
             },
         }
@@ -194,6 +230,30 @@ impl VmContext<'_> {
         }
     }
 
+    /// Launches a guest that has not failed, once few enough others boot.
+    fn resume(&mut self, found: &LocalVm) {
+        if *self.boot_slots == 0 {
+            self.plan.look_again(self.now.plus_ms(BOOTING_MS / 4));
+            return self.report(found.run, found.restarts, Phase::Preparing, None);
+        }
+        *self.boot_slots -= usize::from(self.is_ready());
+        self.launch(found.restarts);
+    }
+
+    /// Repeats a launch that has failed for a reason of the host. That is no restart, because the guest has not run.
+    fn host_failed(&mut self, found: &LocalVm, ending: &Ending<'_>, failures: u32) {
+        // A new process has lost the count, but the state shows that an earlier one has given up.
+        let retrying =
+            self.vm.spec.restart == RestartPolicy::Always || (failures < HOST_FAILURES_MAX && !self.vm.is_run_over());
+        if retrying {
+            match due(ending.ago_ms, backoff_ms(failures.saturating_sub(1)), self.now) {
+                None => return self.resume(found),
+                Some(retry) => self.plan.look_again(retry),
+            }
+        }
+        self.report(found.run, found.restarts, Phase::Failed { reason: cut(ending.reason), retrying }, Some(ending.at));
+    }
+
     /// Returns true if enough of the image is here to start the vm.
     fn is_ready(&self) -> bool {
         match self.image {
@@ -242,8 +302,12 @@ impl VmContext<'_> {
         if self.reads_lazily && self.image == Some(&LocalImage::Complete) {
             self.plan.push(Action::Settle { vm: self.vm.id });
         }
-        let phase = if stopping { Phase::Stopping } else { Phase::Running };
-        self.report(found.run, found.restarts, phase, Some(since));
+        let (phase, since) = match self.halted {
+            _ if stopping => (Phase::Stopping, Some(since)),
+            Some(halted) => (Phase::Failed { reason: cut(&halted.reason), retrying: halted.is_temporary }, None),
+            None => (Phase::Running, Some(since)),
+        };
+        self.report(found.run, found.restarts, phase, since);
     }
 
     fn report_damaged(&mut self, reason: &str, restarts: u32) {

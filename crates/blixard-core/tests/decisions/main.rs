@@ -22,6 +22,7 @@ mod prefetch;
 mod reconcile;
 mod recovery;
 mod released;
+mod resuming;
 mod scheduler;
 mod simulation;
 mod vm_changes;

@@ -24,6 +24,24 @@ const INPUT_BYTES_MAX: usize = 4096;
 /// guard.
 const GATHER: Duration = Duration::from_millis(1);
 
+/// Sequence with which SeaBIOS resets a terminal and switches its line wrapping off. Few guests switch it on again, so
+/// long lines of their shells would be unreadable.
+const BIOS_RESET: &[u8] = b"\x1bc\x1b[?7l";
+const LINE_WRAP_ON: &[u8] = b"\x1b[?7h";
+
+/// Last bytes of the output, as many as [`BIOS_RESET`] has.
+#[derive(Default)]
+struct BiosReset([u8; BIOS_RESET.len()]);
+
+impl BiosReset {
+    /// Adds a byte, and returns true if it completes the sequence.
+    fn ends_with(&mut self, byte: u8) -> bool {
+        self.0.copy_within(1.., 0);
+        self.0[BIOS_RESET.len() - 1] = byte;
+        self.0 == BIOS_RESET
+    }
+}
+
 /// Guard's end of the serial console and of `console.sock`.
 pub(super) struct Console {
     /// Time of the next read of the serial line.
@@ -35,6 +53,7 @@ pub(super) struct Console {
     replay: VecDeque<u8>,
     input: VecDeque<u8>,
     viewers: Vec<Viewer>,
+    bios_reset: BiosReset,
 }
 
 struct Viewer {
@@ -60,6 +79,7 @@ impl Console {
             replay: VecDeque::with_capacity(REPLAY_BYTES_MAX),
             input: VecDeque::new(),
             viewers: vec![],
+            bios_reset: BiosReset::default(),
         })
     }
 
@@ -101,21 +121,33 @@ impl Console {
         }
     }
 
-    /// Transfers bytes both ways on the serial line. Returns false when the guest has written nothing.
-    pub(super) fn serve_serial(&mut self) -> bool {
+    /// Transfers bytes both ways on the serial line, and shows the guest's output to `inspect`. Returns false when the
+    /// guest has written nothing.
+    pub(super) fn serve_serial(&mut self, inspect: impl FnOnce(&[u8])) -> bool {
         self.write_input();
         let mut buffer = [0; 16 * 1024];
         match self.serial.read(&mut buffer) {
             Ok(0) => self.serial_is_open = false,
             Ok(got) => {
                 self.read_again = Some(Instant::now() + GATHER);
-                self.output(&buffer[..got]);
+                inspect(&buffer[..got]);
+                self.output_with_line_wrap(&buffer[..got]);
                 return true;
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(_) => self.serial_is_open = false,
         }
         false
+    }
+
+    /// Forwards output, and switches line wrapping on again wherever the BIOS has switched it off.
+    fn output_with_line_wrap(&mut self, mut bytes: &[u8]) {
+        while let Some(at) = bytes.iter().position(|byte| self.bios_reset.ends_with(*byte)) {
+            self.output(&bytes[..=at]);
+            self.output(LINE_WRAP_ON);
+            bytes = &bytes[at + 1..];
+        }
+        self.output(bytes);
     }
 
     fn output(&mut self, bytes: &[u8]) {
@@ -209,7 +241,7 @@ mod tests {
         let pieces: usize = 2000;
         for piece in 0..pieces {
             guest.write_all(format!("{piece:0>999}\n").as_bytes()).unwrap();
-            assert!(console.serve_serial());
+            assert!(console.serve_serial(|_| ()));
         }
         assert!(console.viewers[0].output.len() <= VIEWER_QUEUE_BYTES_MAX);
         assert!(console.replay.len() <= REPLAY_BYTES_MAX);
@@ -237,7 +269,7 @@ mod tests {
         assert!(awaits_output(&console));
         guest.write_all(b"a").unwrap();
         let begin = Instant::now();
-        assert!(console.serve_serial());
+        assert!(console.serve_serial(|_| ()));
         assert!(console.read_again >= Some(begin + GATHER), "the next byte would wake the guard at once");
         // On a busy machine the pause is over by now, so it is made longer.
         console.read_again = Some(Instant::now() + Duration::from_secs(3600));
@@ -253,7 +285,7 @@ mod tests {
         let (ours, mut guest) = UnixStream::pair().unwrap();
         let mut console = Console::new(ours, socket.to_str().unwrap(), LogWriter::open(dir.path()).unwrap()).unwrap();
         guest.write_all(b"a prompt").unwrap();
-        console.serve_serial();
+        console.serve_serial(|_| ());
         UnixStream::connect(&socket).unwrap().write_all(b"halt\n").unwrap();
         console.accept();
         console.sweep();
@@ -284,7 +316,7 @@ mod tests {
         guest.read_exact(&mut typed).unwrap();
         assert_eq!(&typed, b"ls\n");
         guest.write_all(b"file").unwrap();
-        console.serve_serial();
+        console.serve_serial(|_| ());
         let mut shown = [0; 4];
         viewer.read_exact(&mut shown).unwrap();
         assert_eq!(&shown, b"file", "a viewer that only reads is still a viewer");

@@ -19,6 +19,7 @@ mod client;
 mod console;
 mod control;
 mod files;
+mod health;
 mod orders;
 mod rights;
 mod supervise;
@@ -36,7 +37,8 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use client::{order_kill, order_settle, order_stop};
 
-use crate::folder::{ExitRecord, Folder, Plan, now_ms};
+use crate::exit::ExitRecord;
+use crate::folder::{Folder, Plan, now_ms};
 use crate::host::kvm;
 use crate::observed::ExitReason;
 use crate::process::Rights;
@@ -104,14 +106,15 @@ fn guard(dir: &Path) -> Result<(), String> {
     let lock: Flock<File> = lock.ok_or("another guard already runs this vm")?;
     let claim = Claim::take(&dir.file_name().unwrap_or_default().to_string_lossy(), LAST_GUARD_TIMEOUT)?;
     let plan = folder.plan().map_err(|error| error.to_string())?.ok_or("there is no plan.json")?;
-    let reason = match isolate(&plan) {
+    let (reason, failure) = match isolate(&plan) {
         Ok(isolation) => supervise::supervise(&folder, &plan, isolation, &claim),
-        Err(detail) => ExitReason::LaunchFailed { detail },
+        Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
     let at_ms = now_ms();
     let since_ms = folder.guard().ok().flatten().map_or(at_ms, |record| record.since_ms);
     let ran_ms = at_ms.saturating_sub(since_ms);
-    let record = ExitRecord { epoch: plan.epoch, run: plan.run, reason: reason.clone(), at_ms, ran_ms };
+    let record =
+        ExitRecord::new(plan.epoch, plan.run, reason.clone(), at_ms, ran_ms).with_failure(failure, folder.last_exit());
     let written = folder.write_exit(&record).map_err(context("write exit.json"));
     // Both are released after the record is written, so that the next run cannot begin before.
     drop(claim);

@@ -14,12 +14,13 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::claim::Claim;
 use super::console::Console;
 use super::control::{Answer, Control, Order};
+use super::health::Health;
 use super::orders::{Orders, Step};
 use super::{Isolation, Report, files, launch_timeout, send_report};
 use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Plan, now_ms};
 use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::log::LogWriter;
-use crate::observed::ExitReason;
+use crate::observed::{ExitReason, Halt};
 use crate::process;
 use crate::qmp::{Event, Monitor, ShutdownCause};
 
@@ -64,6 +65,9 @@ struct Supervisor<'a> {
     stderr: Option<ChildStderr>,
     error_output: Vec<u8>,
     orders: Orders,
+    health: Health,
+    /// Content of the record of a halt.
+    recorded_halt: Option<Halt>,
     /// Time limit for the first answer of the hypervisor.
     launch_timeout: Duration,
     /// Cause of the end, as the hypervisor reported it.
@@ -74,18 +78,27 @@ struct Supervisor<'a> {
     next_folder_check: Instant,
 }
 
-/// Runs the plan to its end and returns the exit reason. Reports to the launcher as soon as the hypervisor has
-/// answered.
-pub(super) fn supervise(folder: &Folder, plan: &Plan, isolation: Isolation, claim: &Claim) -> ExitReason {
-    let reason = match Supervisor::start(folder, plan, isolation, claim) {
-        Ok(supervisor) => supervisor.run(),
-        Err(detail) => ExitReason::LaunchFailed { detail },
+/// Runs the plan to its end. Returns the exit reason, and the failure of the guest that caused it. Reports to the
+/// launcher as soon as the hypervisor has answered.
+pub(super) fn supervise(
+    folder: &Folder,
+    plan: &Plan,
+    isolation: Isolation,
+    claim: &Claim,
+) -> (ExitReason, Option<String>) {
+    let end = match Supervisor::start(folder, plan, isolation, claim) {
+        Ok(mut supervisor) => {
+            let reason = supervisor.run();
+            let failure = supervisor.health.failure(&reason);
+            (reason, failure)
+        }
+        Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
     for socket in [CONTROL_SOCKET, CONSOLE_SOCKET].into_iter().chain(plan.sockets.iter().map(String::as_str)) {
         // A socket that remains refuses connections, and the next launch removes it.
         let _ = std::fs::remove_file(socket);
     }
-    reason
+    end
 }
 
 impl<'a> Supervisor<'a> {
@@ -109,6 +122,7 @@ impl<'a> Supervisor<'a> {
         let signals = SignalFd::with_flags(&termination, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
             .map_err(|error| format!("open a descriptor for signals: {error}"))?;
 
+        folder.write_halt(None).map_err(context("write halt.json"))?;
         let control = Control::bind(CONTROL_SOCKET).map_err(context("listen on control.sock"))?;
         let (serial, serial_theirs) = UnixStream::pair().map_err(context("make a socket pair"))?;
         // QEMU writes single bytes, and each takes some hundred bytes of the buffer. A full buffer would slow the guest
@@ -178,6 +192,8 @@ impl<'a> Supervisor<'a> {
             stderr,
             error_output: vec![],
             orders: Orders::default(),
+            health: Health::default(),
+            recorded_halt: None,
             launch_timeout: launch_timeout(plan.settling.is_some()),
             shutdown: None,
             signals,
@@ -187,10 +203,11 @@ impl<'a> Supervisor<'a> {
         })
     }
 
-    fn run(mut self) -> ExitReason {
+    fn run(&mut self) -> ExitReason {
         while !self.has_ended {
             self.poll_events(self.next_deadline());
             self.run_due_steps();
+            self.record_halt();
         }
         let status = self.child.wait();
         self.drain_output();
@@ -266,7 +283,7 @@ impl<'a> Supervisor<'a> {
                 self.read_monitor();
             }
             Source::Serial => {
-                self.console.serve_serial();
+                self.read_serial();
             }
             Source::Stderr => {
                 self.read_stderr();
@@ -307,10 +324,32 @@ impl<'a> Supervisor<'a> {
                 Event::Ready => self.record_ready(),
                 Event::Shutdown(cause) => self.shutdown = Some(cause),
                 Event::Paused => self.orders.paused(Instant::now()),
+                Event::Stopped(status) => {
+                    if self.health.stopped(status) {
+                        self.orders.stop(Instant::now(), Duration::ZERO);
+                    }
+                }
+                Event::Resumed => self.health.resumed(Instant::now()),
+                // A VM has no lid to open and no user beside it, so a guest that sleeps would never answer again.
+                Event::Suspended => self.monitor.wake_up(),
+                Event::Panicked => self.health.panicked(),
                 Event::Settled(result) => self.record_settling(result),
             }
         }
         true
+    }
+
+    /// Handles some output of the console. Returns false when there was none.
+    fn read_serial(&mut self) -> bool {
+        self.console.serve_serial(|output| self.health.read_console(output, Instant::now()))
+    }
+
+    /// Updates the record of a halt. A write that fails is repeated in the next turn of the loop.
+    fn record_halt(&mut self) {
+        let halt = self.health.halt(Instant::now());
+        if halt != self.recorded_halt && self.folder.write_halt(halt.as_ref()).is_ok() {
+            self.recorded_halt = halt;
+        }
     }
 
     /// Records the result of the switch to the file of the base.
@@ -355,7 +394,10 @@ impl<'a> Supervisor<'a> {
 
     fn next_deadline(&self) -> Option<Instant> {
         let launch = (!self.record.ready).then_some(self.launch_deadline);
-        [launch, self.orders.next(), Some(self.next_folder_check)].into_iter().flatten().min()
+        [launch, self.orders.next(), self.health.next(Instant::now()), Some(self.next_folder_check)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn run_due_steps(&mut self) {
@@ -389,7 +431,7 @@ impl<'a> Supervisor<'a> {
     /// Reads the hypervisor's remaining output, and gives viewers a moment to read it.
     fn drain_output(&mut self) {
         (0..LAST_READS_MAX).all(|_| self.read_monitor());
-        (0..LAST_READS_MAX).all(|_| self.console.serve_serial());
+        (0..LAST_READS_MAX).all(|_| self.read_serial());
         (0..LAST_READS_MAX).all(|_| self.read_stderr());
         let deadline = Instant::now() + LAST_OUTPUT_TIMEOUT;
         while self.console.has_unsent() && Instant::now() < deadline {

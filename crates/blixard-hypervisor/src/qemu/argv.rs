@@ -41,6 +41,8 @@ pub(super) struct Host {
     pub(super) has_microvm: bool,
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
+    /// True when QEMU can show a screen by VNC.
+    pub(super) has_vnc: bool,
     pub(super) room: Room,
 }
 
@@ -108,7 +110,13 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
     };
     option("name", spec.name.replace(',', ",,"));
     let flash = if uefi.is_some() { ",pflash0=firmware0,pflash1=variables0" } else { "" };
-    option("machine", format!("{}{flash}", if machine == Machine::Microvm { "microvm" } else { "q35" }));
+    let has_boot_loader = matches!(spec.boot, Boot::Disk(_));
+    // This makes the BIOS copy its text, and that of boot loaders, to the serial console. The screen still shows it.
+    let mirror = if has_boot_loader { ",graphics=off" } else { "" };
+    option("machine", format!("{}{flash}{mirror}", if machine == Machine::Microvm { "microvm" } else { "q35" }));
+    if let Some(uuid) = equipment.uuid {
+        option("uuid", uuid_text(uuid));
+    }
     match host.accelerator {
         Accelerator::Kvm => {
             option("accel", "kvm".into());
@@ -178,7 +186,7 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
     for (node, mut description) in drives {
         description["node-name"] = json!(node);
         option("blockdev", description.to_string());
-        let boot = if node == DISK_NODE && matches!(spec.boot, Boot::Disk(_)) { ",bootindex=0" } else { "" };
+        let boot = if node == DISK_NODE && has_boot_loader { ",bootindex=0" } else { "" };
         option("device", format!("{},drive={node}{boot}", machine.device("blk")));
     }
     option("netdev", network(spec));
@@ -202,14 +210,28 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
     if cd.is_some() {
         option("device", "ide-cd,bus=ide.0,drive=cd0,bootindex=1".into());
     }
+    // GRUB's graphical terminal hangs or resets the machine if there is no video card.
+    if has_boot_loader || equipment.screen {
+        option("device", "VGA".into());
+        if host.has_vnc {
+            // QEMU listens nowhere for viewers, and gets their connections through the monitor.
+            option("vnc", "none".into());
+        }
+    }
     if equipment.screen {
-        // QEMU listens nowhere for viewers, and gets their connections through the monitor.
-        option("vnc", "none".into());
-        ["VGA", "qemu-xhci", "usb-tablet"].into_iter().for_each(|device| option("device", device.into()));
+        ["qemu-xhci", "usb-tablet"].into_iter().for_each(|device| option("device", device.into()));
+    }
+    if machine == Machine::Q35 {
+        // The guest reports a panic through this device, and QEMU then ends. It takes no PCI address.
+        option("device", "pvpanic".into());
     }
     argv.extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
     let settling = lazy.map(|(base, _)| settling(base));
     CommandLine { argv, files: files.0, settling }
+}
+
+fn uuid_text(uuid: [u8; 16]) -> String {
+    [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| data_encoding::HEXLOWER.encode(&uuid[group])).join("-")
 }
 
 /// Returns true when the vm has a disk of its own.
@@ -340,6 +362,7 @@ mod tests {
         tsc_khz: Some(2_596_134),
         has_microvm: true,
         has_open_timeout: true,
+        has_vnc: true,
         room: Room { vcpus: 8, memory_mib: 16_000 },
     };
     const KVM: Host = Host { accelerator: Accelerator::Kvm, ..TCG };

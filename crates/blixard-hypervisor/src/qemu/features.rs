@@ -32,6 +32,8 @@ pub(super) struct Features {
     pub(super) can_reopen: bool,
     /// True when it has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
+    /// True when it can show a screen by VNC.
+    pub(super) has_vnc: bool,
 }
 
 /// Identity of the queried QEMU binary. It changes with an update.
@@ -81,6 +83,7 @@ fn read(program: Program, answers: &[Value]) -> Option<Features> {
         has_microvm: machines.iter().any(|machine| machine["name"] == "microvm"),
         can_reopen: schema.iter().any(|entry| entry["name"] == "blockdev-reopen"),
         has_open_timeout: schema.iter().any(|entry| has_member(entry, "open-timeout")),
+        has_vnc: schema.iter().any(|entry| entry["name"] == "query-vnc"),
     })
 }
 

@@ -11,7 +11,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 use super::QemuDriver;
 use crate::driver::LaunchError;
 use crate::equipment::Equipment;
-use crate::folder::{ExitRecord, Folder, now_ms};
+use crate::exit::ExitRecord;
+use crate::folder::{Folder, now_ms};
 use crate::guard::{LAUNCH_TIMEOUT, Report, launch_timeout};
 use crate::identity::ProcessIdentity;
 use crate::observe::observe;
@@ -104,8 +105,7 @@ impl QemuDriver {
             }
             let reason = ExitReason::LaunchFailed { detail };
             // A failed write is ignored, because the caller gets the error anyway.
-            let record = ExitRecord { epoch: spec.epoch, run: spec.run, reason, at_ms: now_ms(), ran_ms: 0 };
-            let _ = folder.write_exit(&record);
+            let _ = folder.write_exit(&ExitRecord::new(spec.epoch, spec.run, reason, now_ms(), 0));
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::host::{self, Probed, cgroup};
 use crate::identity::ProcessIdentity;
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
-use crate::observed::{ObservedVm, VmState};
+use crate::observed::{Halt, ObservedVm, VmState};
 use crate::root::Root;
 use crate::spec::{LaunchSpec, PortForward};
 use features::Features;
@@ -263,6 +263,10 @@ impl Driver for QemuDriver {
 
     fn guest_facts(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
         self.ask_guest(vm)
+    }
+
+    fn halt(&self, vm: &str) -> Option<Halt> {
+        self.root.folder(vm)?.halt()
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {

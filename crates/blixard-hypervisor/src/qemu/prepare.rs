@@ -47,7 +47,10 @@ impl QemuDriver {
             seed::write(&folder.path().join(SEED_FILE), seed, authority).map_err(context("write the seed disk"))?;
         }
         let uefi = equipment.uefi.then(|| uefi::prepare(&folder.path().join(VARIABLES_FILE)));
-        let uefi = uefi.transpose().map_err(context("prepare the UEFI firmware"))?;
+        let uefi = uefi.transpose().map_err(|error| match error.kind() {
+            io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
+            _ => context("prepare the UEFI firmware")(error),
+        })?;
         let host = self.host(&program)?;
         let command_line = argv::command_line(spec, equipment, uefi.as_deref(), host);
         let plan = Plan {
@@ -78,12 +81,19 @@ impl QemuDriver {
         };
         // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
         let features = self.features(program).ok();
-        let (has_microvm, has_open_timeout) =
-            features.map_or((true, true), |features| (features.has_microvm, features.has_open_timeout));
+        let (has_microvm, has_open_timeout, has_vnc) =
+            features.map_or((true, true, true), |has| (has.has_microvm, has.has_open_timeout, has.has_vnc));
         // Without these facts, guests only cannot grow while they run.
         let sizes = host::probe(Path::new("/")).ok().zip(fs::read_to_string("/proc/cpuinfo").ok());
         let room = sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
-        Ok(Host { accelerator, tsc_khz: probed.tsc_khz, has_microvm, has_open_timeout, room: room.unwrap_or_default() })
+        Ok(Host {
+            accelerator,
+            tsc_khz: probed.tsc_khz,
+            has_microvm,
+            has_open_timeout,
+            has_vnc,
+            room: room.unwrap_or_default(),
+        })
     }
 }
 

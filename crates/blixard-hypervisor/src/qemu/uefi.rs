@@ -24,7 +24,8 @@ pub(super) fn prepare(variables: &Path) -> io::Result<PathBuf> {
         Path::new(code).is_file() && size(Path::new(template)).is_some_and(|size| own.is_none_or(|own| own == size))
     };
     let Some((code, template)) = FIRMWARES.iter().find(fits) else {
-        return Err(io::Error::other("this host has none that fits; install the package ovmf or edk2-ovmf"));
+        let advice = "this host has none that fits; install the package ovmf or edk2-ovmf";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, advice));
     };
     if own.is_none() {
         replace_file(variables, &fs::read(template)?)?;

@@ -23,8 +23,13 @@ const RECEIVE_BYTES: usize = 4096;
 /// repeats them without end.
 const OUTBOX_BYTES_MAX: usize = 4096;
 
+/// Characters that are kept of the name of a run state. The longest has 14.
+const STATUS_CHARS_MAX: usize = 32;
+
 /// Id of the commands whose answer matters.
 const ANSWER_ID: &str = "asked";
+/// Id of the query for the reason why the guest has stopped.
+const STATUS_ID: &str = "status";
 
 /// Event that a guard handles.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,6 +41,14 @@ pub(crate) enum Event {
     /// The hypervisor has paused the guest, because a write has failed on a full disk. It repeats the write when the
     /// guest resumes.
     Paused,
+    /// The guest's processors have stopped, for any reason. Holds QEMU's name of the run state.
+    Stopped(String),
+    /// The guest's processors run again.
+    Resumed,
+    /// The guest has suspended itself to RAM.
+    Suspended,
+    /// The guest has reported a panic through its panic device.
+    Panicked,
     /// The switch that [`Monitor::settle`] began has ended.
     Settled(Result<(), String>),
 }
@@ -93,9 +106,18 @@ impl Monitor {
         self.execute(&json!({ "execute": "cont" }));
     }
 
+    /// Wakes a guest that has suspended itself.
+    pub(crate) fn wake_up(&mut self) {
+        self.execute(&json!({ "execute": "system_wakeup" }));
+    }
+
     /// Tells the hypervisor to close its disks and end.
     pub(crate) fn quit(&mut self) {
         self.execute(&json!({ "execute": "quit" }));
+    }
+
+    fn ask_status(&mut self) {
+        self.send(&json!({ "execute": "query-status", "id": STATUS_ID }));
     }
 
     /// Sends a command and ignores its answer.
@@ -181,7 +203,16 @@ impl Monitor {
             self.send(&json!({ "execute": "qmp_capabilities", "id": "ready" }));
             return None;
         }
+        if message["id"] == STATUS_ID {
+            return match message["return"]["status"].as_str()? {
+                "running" => None,
+                "suspended" => Some(Event::Suspended),
+                status => Some(Event::Stopped(status.chars().take(STATUS_CHARS_MAX).collect())),
+            };
+        }
         if message["id"] == "ready" && message.get("return").is_some() {
+            // Events before this answer were not sent, and a guest can stop within its first milliseconds.
+            self.ask_status();
             // Reported only once, because the guard then writes a record to disk.
             return (!std::mem::replace(&mut self.is_ready, true)).then_some(Event::Ready);
         }
@@ -193,6 +224,13 @@ impl Monitor {
             return self.continue_settling(answer).map(Event::Settled);
         }
         match message["event"].as_str()? {
+            "STOP" => {
+                self.ask_status();
+                None
+            }
+            "RESUME" => Some(Event::Resumed),
+            "SUSPEND" => Some(Event::Suspended),
+            "GUEST_PANICKED" => Some(Event::Panicked),
             "BLOCK_IO_ERROR" => (message["data"]["action"] == "stop").then_some(Event::Paused),
             "SHUTDOWN" => Some(Event::Shutdown(match message["data"]["reason"].as_str() {
                 Some("guest-shutdown") => ShutdownCause::GuestShutdown,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::{Action, Actor, Change, Command, ImageId, Need, Order, VmId};
+use blixard_hypervisor::LaunchError;
 use tracing::{Instrument, info_span};
 
 use super::launch::{LaunchNumbers, in_run, launch_spec};
@@ -35,6 +36,11 @@ fn metric_label(order: Order) -> &'static str {
         Order::Remove => "remove",
         Order::Settle => "settle",
     }
+}
+
+/// Returns true if the same launch may succeed later: the host was slow, or lacked memory, space or a port.
+fn may_pass(error: &anyhow::Error) -> bool {
+    !matches!(error.downcast_ref(), Some(LaunchError::Spec(_) | LaunchError::Unsuitable { .. }))
 }
 
 impl Agent {
@@ -98,17 +104,21 @@ impl Agent {
         tokio::spawn(async move {
             let failure = match task.await {
                 Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(format!("{error:#}")),
-                Err(error) => Some(format!("the order panicked: {error}")),
+                Ok(Err(error)) => Some(error),
+                Err(error) => Some(anyhow::anyhow!("the order panicked: {error}")),
             };
             {
                 let mut agent_state = agent.agent_state();
                 agent_state.orders.remove(&vm);
-                if let Some(reason) = failure {
+                if let Some(error) = failure {
+                    let reason = format!("{error:#}");
                     agent.inner.metrics.order_failures.get_or_create(&[("order", metric_label(order).into())]).inc();
                     tracing::warn!(%vm, ?order, reason, "an order failed");
                     if let Some((epoch, run, restarts)) = launching {
-                        let failure = LaunchFailure { epoch, run, restarts, reason, at: clock::now() };
+                        let before = agent_state.launch_failures.get(&vm).filter(|before| before.run == run);
+                        let failures = before.and_then(|before| before.host_failures).unwrap_or(0).saturating_add(1);
+                        let host_failures = may_pass(&error).then_some(failures);
+                        let failure = LaunchFailure { epoch, run, restarts, reason, at: clock::now(), host_failures };
                         agent_state.launch_failures.insert(vm, failure);
                     }
                 } else if launching.is_some() {

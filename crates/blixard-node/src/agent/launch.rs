@@ -132,6 +132,7 @@ pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, Equipment
     equipment.uefi = mode.firmware == Firmware::Uefi;
     equipment.cdrom = mode.cdrom;
     equipment.screen = mode.cdrom || options.screen;
+    equipment.uuid = Some(system_uuid(id));
     equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key().to_string());
     Some((vm, equipment))
 }
@@ -178,6 +179,18 @@ fn mac_address(id: VmId) -> [u8; 6] {
     [0x52, 0x54, 0x00, a, b, c]
 }
 
+/// Returns the UUID that a VM's guest reads from SMBIOS: the VM's id, with the bits that mark a random UUID.
+fn system_uuid(id: VmId) -> [u8; 16] {
+    let mut uuid = id.0;
+    uuid[6] = uuid[6] & 0x0f | 0x40;
+    uuid[8] = uuid[8] & 0x3f | 0x80;
+    // cloud-init takes a UUID that begins with "ec2", in either byte order, for one of Amazon's cloud.
+    for at in [0, 3] {
+        uuid[at] += u8::from(uuid[at] == 0xec);
+    }
+    uuid
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -186,6 +199,12 @@ mod tests {
     use blixard_core::{BlobHash, ImageId, PublishedPort, RestartPolicy, Seed, Strategy};
 
     use super::*;
+
+    #[test]
+    fn no_uuid_looks_like_one_of_ec2() {
+        let uuid = system_uuid(VmId([0xec, 0x21, 0x23, 0xec, 5, 6, 0xff, 8, 0xff, 10, 11, 12, 13, 14, 15, 16]));
+        assert_eq!(uuid, [0xed, 0x21, 0x23, 0xed, 5, 6, 0x4f, 8, 0xbf, 10, 11, 12, 13, 14, 15, 16]);
+    }
 
     #[test]
     fn a_vm_that_no_driver_can_launch_is_rejected() {

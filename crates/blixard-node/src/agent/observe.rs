@@ -3,16 +3,12 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use blixard_core::{LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId};
-use blixard_hypervisor::{ExitReason, ObservedVm, VmState};
+use blixard_core::{Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId};
+use blixard_hypervisor::{Driver, ExitReason, Halt, ListError, ObservedVm, VmState};
 
 use super::{Agent, AgentState};
 use crate::transfers::{Priority, TransferState, TransferStatus};
 use blixard_runtime::clock;
-
-/// Runtime in milliseconds below which a reboot counts as a crash loop. Such a guest probably panicked, and the restart
-/// policy delays its next start. A guest that reboots later did so on purpose and is restarted at once.
-const REBOOT_LOOP_MS: u64 = 30_000;
 
 /// Launch that failed in this process. The driver keeps no record of a vm that never ran.
 #[derive(Debug, Clone)]
@@ -22,6 +18,8 @@ pub(super) struct LaunchFailure {
     pub(super) restarts: u32,
     pub(super) reason: String,
     pub(super) at: UnixMs,
+    /// Number of launches in a row that have failed for a reason of the host; none if this one cannot ever succeed.
+    pub(super) host_failures: Option<u32>,
 }
 
 impl LaunchFailure {
@@ -31,6 +29,14 @@ impl LaunchFailure {
         let (seen, failed) = ((found.epoch, found.run), (self.epoch, self.run));
         seen > failed || (seen == failed && matches!(found.state, LocalVmState::Running { .. }))
     }
+}
+
+fn list_with_halts(driver: &dyn Driver) -> Result<Vec<(ObservedVm, Option<Halt>)>, ListError> {
+    let with_halt = |found: ObservedVm| {
+        let halt = matches!(found.state, VmState::Running(_)).then(|| driver.halt(&found.vm)).flatten();
+        (found, halt)
+    };
+    Ok(driver.list()?.into_iter().map(with_halt).collect())
 }
 
 /// Converts a driver's state of a vm into the type of the plan. `stopping_since` is the time at which this process
@@ -46,7 +52,7 @@ fn local_state(state: VmState, stopping_since: UnixMs) -> LocalVmState {
             LocalVmState::LaunchFailed { reason: detail, at: UnixMs(at_ms) }
         }
         VmState::Exited { reason, at_ms, ran_ms } => {
-            let rebooted = reason == ExitReason::GuestRebooted && ran_ms >= REBOOT_LOOP_MS;
+            let rebooted = reason == ExitReason::GuestRebooted;
             let ordered = matches!(reason, ExitReason::Stopped | ExitReason::Forced { .. } | ExitReason::Killed);
             LocalVmState::Exited {
                 clean: reason.is_intended(),
@@ -83,8 +89,8 @@ impl Agent {
     /// Returns everything on this host that a plan depends on.
     pub(super) async fn observe(&self) -> anyhow::Result<LocalView> {
         let mut view = LocalView::default();
-        for ObservedVm { vm, epoch, run, restarts, state, .. } in
-            self.blocking(|driver| driver.list()).await.context("list the vms on this host")?
+        for (ObservedVm { vm, epoch, run, restarts, state, .. }, halt) in
+            self.blocking(list_with_halts).await.context("list the vms on this host")?
         {
             match vm.parse::<VmId>() {
                 Ok(id) => {
@@ -102,7 +108,12 @@ impl Agent {
                     if matches!(&state, VmState::Running(running) if running.lazy) {
                         view.lazy.insert(id);
                     }
+                    view.halted.extend(halt.map(|halt| (id, Halted::new(halt.reason, halt.is_temporary))));
                     let state = local_state(state, stopping_since);
+                    if matches!(state, LocalVmState::LaunchFailed { .. }) {
+                        // The record has no cause. If this process made the launch, it corrects that below.
+                        view.host_failures.insert(id, 1);
+                    }
                     view.vms.insert(id, LocalVm { epoch, run, restarts, state, for_ms: 0 });
                 }
                 Err(_) => tracing::debug!(vm, "ignoring a folder that belongs to no vm"),
@@ -118,6 +129,8 @@ impl Agent {
                 let state = LocalVmState::LaunchFailed { reason: failure.reason.clone(), at: failure.at };
                 let LaunchFailure { epoch, run, restarts, .. } = *failure;
                 view.vms.insert(*id, LocalVm { epoch, run, restarts, state, for_ms: 0 });
+                view.host_failures.remove(id);
+                view.host_failures.extend(failure.host_failures.map(|failures| (*id, failures)));
             }
             !is_outdated
         });
@@ -220,7 +233,7 @@ mod tests {
     #[test]
     fn a_failed_launch_counts_even_if_the_earlier_guest_had_more_restarts() {
         let reason = "the disk is full".to_owned();
-        let failure = LaunchFailure { epoch: 1, run: 2, restarts: 1, reason, at: UnixMs(9) };
+        let failure = LaunchFailure { epoch: 1, run: 2, restarts: 1, reason, at: UnixMs(9), host_failures: None };
         let found = |run, state| LocalVm { epoch: 1, run, restarts: 5, state, for_ms: 0 };
         let exited = LocalVmState::Exited {
             clean: false,

@@ -248,9 +248,9 @@ async fn failed_launches_are_reported_and_stops_are_forced_after_a_timeout() {
     until_phase(&client, "stubborn", "stopped").await;
 
     bench.script(1, &FakeScript::default());
-    client.start_vm(&doomed.name).await.unwrap();
+    // The host was the cause, so the launch is repeated although the VM is never to be restarted.
     let running = until_phase(&client, "doomed", "running").await;
-    assert_eq!((running.observed_run, running.reason), (2, None));
+    assert_eq!((running.observed_run, running.restarts, running.reason), (1, 0, None));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,5 +87,10 @@ fn a_cd_and_a_disk_for_uefi_boot() {
         variables.windows(name.len()).any(|bytes| bytes == name),
         "the firmware keeps its variables in the vm's folder"
     );
-    assert!(run("vm screen modern").ends_with(6).stderr.contains("vm set modern --screen"));
+    assert_eq!(vm["options"]["screen"], true, "a VM that boots from a disk has a screen");
+
+    cluster.import_tiny(1);
+    run("vm create kernel --image tiny --no-wait").ends_with(0);
+    cluster.wait_for_vm(1, "kernel", "running", |vm| vm["phase"] == "running");
+    assert!(run("vm screen kernel").ends_with(6).stderr.contains("vm set kernel --screen"));
 }

@@ -42,7 +42,7 @@ impl SmallDisk {
         }
     }
 
-    fn delete_filler(&self) {
+    pub(crate) fn delete_filler(&self) {
         fs::remove_file(self.0.join("filler")).unwrap();
     }
 }

@@ -195,7 +195,8 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
 fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     let (options, mut view) = (state.options_of(vm), VmOptionsView::default());
     view.boot_mode = state.boot_mode(vm);
-    view.screen = options.screen || view.boot_mode.cdrom;
+    let manifest = state.images.get(&vm.spec.image).map(|image| &image.manifest);
+    view.screen = options.screen || matches!(manifest, Some(blixard_core::Manifest::Disk(_)));
     let reported = state.guests.get(&vm.id).and_then(|guest| guest.size);
     view.size_until_restart =
         options.resize.and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));

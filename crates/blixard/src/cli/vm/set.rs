@@ -28,7 +28,8 @@ pub(super) struct Properties {
     /// Boot with this firmware. Default: the one that the image needs.
     #[arg(long, value_enum)]
     firmware: Option<FirmwareName>,
-    /// Give the vm a screen, for `blixard vm screen`. --screen=off removes it.
+    /// Give the VM a screen and a tablet as pointer, for `blixard vm screen`. --screen=off removes them. A VM that boots
+    /// from a disk or CD always has the screen.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     screen: Option<bool>,

@@ -16,7 +16,9 @@ const VOLUME_ID: u32 = 0x0b11_a4d0;
 
 /// Address that connections from the host's loopback interface have in the guest.
 const HOST_IN_GUEST: &str = "10.0.2.2";
-/// Script that installs the guest agent at the first boot.
+/// Script that lets root log in where the image would refuse or delay that.
+const LOGIN_SCRIPT: &str = include_str!("allow-login.sh");
+/// Script that installs the guest agent, at each boot while it is missing.
 const AGENT_SCRIPT: &str = include_str!("install-guest-agent.sh");
 
 /// Writes the seed disk to `path`. See [`Equipment::login_authority`](crate::Equipment::login_authority) for `authority`.
@@ -60,10 +62,10 @@ fn meta_data(seed: &Seed) -> String {
     fields.map(|(name, value)| format!("{name}: {value}\n")).concat()
 }
 
-/// Returns true when cloud-init might ignore files in the vendor data: it uses vendor data only for keys that the user
+/// Returns true when cloud-init might ignore files or commands in the vendor data: it uses vendor data only for keys that the user
 /// data lacks, and the user data can switch vendor data off. Encoded parts and included data can hide both.
 fn may_hide_files(user_data: &str) -> bool {
-    let words = ["write_files", "vendor_data", "#include", "#cloud-config-archive"];
+    let words = ["write_files", "bootcmd", "vendor_data", "#include", "#cloud-config-archive"];
     is_mime(user_data) || words.iter().any(|word| user_data.contains(word))
 }
 
@@ -83,10 +85,13 @@ fn files_config(seed: &Seed, authority: Option<&str>) -> Option<String> {
         files.push(
             json!({ "path": "/root/.ssh/authorized_keys", "content": line, "append": true, "permissions": "0600" }),
         );
-        let script = "/var/lib/cloud/scripts/per-instance/blixard-guest-agent";
+        let script = "/var/lib/cloud/scripts/per-boot/blixard-guest-agent";
         files.push(json!({ "path": script, "content": AGENT_SCRIPT, "permissions": "0755" }));
     }
-    let config = json!({ "write_files": files, "merge_how": "dict(no_replace,recurse_list)+list(append)+str()" });
+    let mut config = json!({ "write_files": files, "merge_how": "dict(no_replace,recurse_list)+list(append)+str()" });
+    if authority.is_some() {
+        config["bootcmd"] = json!([["sh", "-c", LOGIN_SCRIPT]]);
+    }
     (!files.is_empty()).then(|| format!("#cloud-config\n{config}\n"))
 }
 

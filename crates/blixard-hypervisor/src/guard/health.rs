@@ -1,0 +1,204 @@
+//! Decides whether a guest still executes, from the events of its hypervisor and the output of its console. Pure: the
+//! time is an argument.
+//!
+//! A guest can write any text to its console. So the console never ends a run: it only marks a guest as halted until
+//! the next output, and explains a reset that the guest has made by itself.
+
+use std::time::{Duration, Instant};
+
+use crate::observed::{ExitReason, Halt};
+
+/// Text with which Linux begins the message of a panic. It repeats the message when it halts, after [`PANIC_END`].
+const PANIC: &str = "Kernel panic - not syncing: ";
+const PANIC_END: &str = "---[ end ";
+/// Text of Linux before a regular reboot, which shows that an earlier message of a panic was only quoted.
+const REGULAR_REBOOT: &str = "reboot: ";
+/// Output after the message of a panic, beyond which the kernel cannot have halted. A stack trace has 2 to 5 KiB.
+const TRACE_BYTES_MAX: usize = 32 << 10;
+/// Bytes that are kept of a line.
+const LINE_BYTES_MAX: usize = 160;
+/// Time for which a change must last before it counts. A shell prints its prompt after a quoted panic, and a guest that
+/// resumes on a full disk is paused again.
+const CONFIRM_TIME: Duration = Duration::from_secs(2);
+
+/// Health of one run of a guest.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    /// Beginning of the console's current line.
+    line: Vec<u8>,
+    panic: Option<Panic>,
+    pause: Option<Pause>,
+    /// True once the guest has reported a panic through its panic device.
+    has_reported_panic: bool,
+    /// True once the hypervisor has stopped the guest for an error of its own.
+    has_internal_error: bool,
+}
+
+/// Panic that the console has shown.
+#[derive(Debug)]
+struct Panic {
+    message: String,
+    bytes_since: usize,
+    /// Time of the kernel's last line, if nothing has followed it.
+    halted_at: Option<Instant>,
+}
+
+/// Pause of the guest by the hypervisor.
+#[derive(Debug)]
+struct Pause {
+    /// QEMU's name of the run state.
+    status: String,
+    resumed_at: Option<Instant>,
+}
+
+impl Health {
+    /// Reads output of the console.
+    pub(super) fn read_console(&mut self, bytes: &[u8], now: Instant) {
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            if let Some(panic) = &mut self.panic {
+                panic.bytes_since += piece.len();
+                panic.halted_at = panic.halted_at.filter(|_| piece.trim_ascii().is_empty());
+            }
+            self.panic.take_if(|panic| panic.bytes_since > TRACE_BYTES_MAX);
+
+            self.line.extend(piece.iter().take(LINE_BYTES_MAX - self.line.len()));
+            if piece.ends_with(b"\n") {
+                self.end_line(now);
+            }
+        }
+    }
+
+    fn end_line(&mut self, now: Instant) {
+        let line = String::from_utf8_lossy(&self.line);
+        if let Some((before, message)) = line.split_once(PANIC) {
+            let message = message.trim_end().trim_end_matches("]---").replace(char::is_control, " ");
+            let halted_at = before.ends_with(PANIC_END).then_some(now);
+            self.panic = Some(Panic { message: message.trim().to_owned(), bytes_since: 0, halted_at });
+        } else if line.contains(REGULAR_REBOOT) {
+            self.panic = None;
+        }
+        self.line.clear();
+    }
+
+    /// Records that the guest has used its panic device. The hypervisor then ends.
+    pub(super) fn panicked(&mut self) {
+        self.has_reported_panic = true;
+    }
+
+    /// Records that the hypervisor has stopped the guest. Returns true if the guest can never continue.
+    pub(super) fn stopped(&mut self, status: String) -> bool {
+        match status.as_str() {
+            "internal-error" => self.has_internal_error = true,
+            "guest-panicked" => self.has_reported_panic = true,
+            _ => {
+                self.pause = Some(Pause { status, resumed_at: None });
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Records that the hypervisor lets the guest continue.
+    pub(super) fn resumed(&mut self, now: Instant) {
+        if let Some(pause) = &mut self.pause {
+            pause.resumed_at = Some(now);
+        }
+    }
+
+    /// Returns the reason why the guest does not execute, if it does not.
+    pub(super) fn halt(&self, now: Instant) -> Option<Halt> {
+        let has_lasted = |since: Option<Instant>| since.is_some_and(|since| now >= since + CONFIRM_TIME);
+        if let Some(Pause { status, .. }) = self.pause.as_ref().filter(|pause| !has_lasted(pause.resumed_at)) {
+            let is_temporary = status == "io-error";
+            let reason = if is_temporary {
+                "the guest is paused because the disk of its host is full; it continues when there is space".to_owned()
+            } else {
+                format!("QEMU has stopped the guest (state \"{status}\")")
+            };
+            return Some(Halt { reason, is_temporary });
+        }
+        let has_halted = self.panic.as_ref().is_some_and(|panic| has_lasted(panic.halted_at));
+        has_halted.then(|| Halt { reason: self.describe_panic(), is_temporary: false })
+    }
+
+    /// Returns the next time at which [`halt`](Health::halt) changes without an event.
+    pub(super) fn next(&self, now: Instant) -> Option<Instant> {
+        let changes = [
+            self.pause.as_ref().and_then(|pause| pause.resumed_at),
+            self.panic.as_ref().and_then(|panic| panic.halted_at),
+        ];
+        changes.into_iter().flatten().map(|at| at + CONFIRM_TIME).filter(|at| *at > now).min()
+    }
+
+    /// Returns the failure that has ended a run, if the exit reason alone does not show it.
+    pub(super) fn failure(&self, reason: &ExitReason) -> Option<String> {
+        if self.has_internal_error {
+            return Some("QEMU has stopped the guest after an internal error; see the host's kernel log".to_owned());
+        }
+        let has_panicked = self.has_reported_panic || (self.panic.is_some() && *reason == ExitReason::GuestRebooted);
+        has_panicked.then(|| self.describe_panic())
+    }
+
+    fn describe_panic(&self) -> String {
+        match &self.panic {
+            Some(panic) => format!("the guest's kernel panicked: {}", panic.message),
+            None => "the guest's kernel panicked".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BEGIN: &str =
+        "[    1.5] Kernel panic - not syncing: VFS: Unable to mount root fs\r\n[    1.6] Call Trace:\r\n";
+    const END: &str = "[    1.7] ---[ end Kernel panic - not syncing: VFS: Unable to mount root fs ]---\r\n";
+    const REASON: &str = "the guest's kernel panicked: VFS: Unable to mount root fs";
+
+    fn after(output: &[&str], now: Instant) -> Health {
+        let mut health = Health::default();
+        output.concat().as_bytes().chunks(7).for_each(|bytes| health.read_console(bytes, now));
+        health
+    }
+
+    #[test]
+    fn a_panic_halts_a_guest_only_if_nothing_follows() {
+        let now = Instant::now();
+        let reason = |output: &[&str], wait| after(output, now).halt(now + wait).map(|halt| halt.reason);
+        assert_eq!(reason(&[BEGIN, END, "\r\n"], CONFIRM_TIME).as_deref(), Some(REASON));
+        assert_eq!(after(&[BEGIN, END], now).next(now), Some(now + CONFIRM_TIME));
+        assert_eq!(after(&[BEGIN, END], now).next(now + CONFIRM_TIME), None);
+        assert_eq!(reason(&[BEGIN, END], Duration::ZERO), None);
+        assert_eq!(reason(&[BEGIN], CONFIRM_TIME), None, "the kernel may write a dump, or reset");
+        assert_eq!(reason(&["# cat old.log\r\n", BEGIN, END, "# "], CONFIRM_TIME), None);
+    }
+
+    #[test]
+    fn a_reset_after_a_panic_is_a_failure() {
+        let failure = |output: &[&str], reason| after(output, Instant::now()).failure(&reason);
+        assert_eq!(failure(&[BEGIN], ExitReason::GuestRebooted).as_deref(), Some(REASON));
+        assert_eq!(failure(&[BEGIN], ExitReason::GuestShutdown), None);
+        assert_eq!(failure(&[BEGIN, "[ 99.0] reboot: Restarting system\r\n"], ExitReason::GuestRebooted), None);
+        assert_eq!(failure(&[BEGIN, &"x".repeat(TRACE_BYTES_MAX)], ExitReason::GuestRebooted), None);
+    }
+
+    #[test]
+    fn a_guest_on_a_full_disk_stays_halted_between_its_attempts() {
+        let (mut health, now) = (Health::default(), Instant::now());
+        assert!(!health.stopped("io-error".into()));
+        health.resumed(now);
+        assert!(health.halt(now).is_some_and(|halt| halt.is_temporary));
+        assert_eq!(health.halt(now + CONFIRM_TIME), None);
+        health.stopped("io-error".into());
+        assert!(health.halt(now + CONFIRM_TIME).is_some());
+    }
+
+    #[test]
+    fn an_internal_error_ends_the_run_as_a_failure() {
+        let mut health = Health::default();
+        assert!(health.stopped("internal-error".into()));
+        let failure = health.failure(&ExitReason::Forced { timeout_ms: 0 });
+        assert!(failure.is_some_and(|failure| failure.contains("internal error")));
+    }
+}
