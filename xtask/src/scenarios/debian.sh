@@ -18,7 +18,7 @@ for text in SeaBIOS 'GRUB loading' "Booting \`Debian GNU/Linux'" 'Linux version'
     blixard vm logs debian | grep -aqF "$text"
 done
 in_guest debian 'test ! -e /sys/firmware/efi && test "$(df --output=size -BG / | tr -cd 0-9)" -ge 8'
-has_cleaned_up() { in_guest debian 'test -z "$(dpkg --audit)" && ! apt-config dump | grep -q Lock::Timeout'; }
+has_cleaned_up() { in_guest debian 'test -z "$(dpkg --audit)" && ! grep -qr Lock /etc/apt'; }
 eventually has_cleaned_up
 
 step "a guest that suspends itself is woken"

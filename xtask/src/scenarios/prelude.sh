@@ -32,6 +32,10 @@ trap explain_failure EXIT
 
 export HOME="$PWD" SSL_CERT_FILE="$PWD/authority.pem"
 ip link set lo up
+# A node that runs as root has its settings and its data in these folders.
+mkdir settings lib
+mount --bind lib /var/lib
+[ ! -d /etc/blixard ] || mount --bind settings /etc/blixard
 
 # Guests ask this host's name server, and reach its loopback interface as 10.0.2.2.
 echo 'nameserver 127.0.0.1' >resolv.conf

@@ -26,10 +26,10 @@ const SETTLED_SET: u32 = 1000;
 /// Time in seconds for QEMU to connect to the server of a base at its start. The server was reachable a moment before.
 const OPEN_TIMEOUT_S: u32 = 10;
 
-/// Emulated CPU of level x86-64-v3, which the RHEL family requires since version 10. With an older one, small guests
-/// would boot a sixth faster, but nothing shows which system is in an initial ramdisk. QEMU before version 7.2 lacks the
-/// features that this level adds.
-const EMULATED_CPU: &str = "Haswell-v4";
+/// Emulated CPU of level x86-64-v3, which the RHEL family requires since version 10. QEMU before version 7.2 lacks the
+/// features that this level adds. On a model of Intel, Linux would isolate its page tables, which doubles the time of an
+/// emulated boot. `check=off` silences the warnings about features that QEMU cannot emulate.
+const EMULATED_CPU: &str = "EPYC-v1,svm=off,check=off";
 
 /// Facts about the host that the command line depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,10 +122,10 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
             option("accel", "kvm".into());
             option("cpu", "host".into());
         }
-        // A buffer of 32 MiB for translated code: more makes no guest faster, and the default is a quarter of the
-        // host's memory.
         Accelerator::Tcg | Accelerator::Fake => {
-            option("accel", "tcg,tb-size=32".into());
+            // The buffer for translated code has 1 GiB by default. The boot of a distribution fills 80 MiB, and a small
+            // system stays below 32.
+            option("accel", format!("tcg,tb-size={}", if spec.boot.base().is_some() { 128 } else { 32 }));
             option("cpu", EMULATED_CPU.into());
         }
     }

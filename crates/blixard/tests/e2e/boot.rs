@@ -39,8 +39,8 @@ fn once(action: &[u8]) -> Vec<u8> {
     .concat();
     // xor ax, ax; mov ds, ax; mov es, ax; inc byte [0x7d00]; cmp byte [0x7d00], 1; jne past the first boot
     let count = [0x31, 0xc0, 0x8e, 0xd8, 0x8e, 0xc0, 0xfe, 0x06, 0x00, 0x7d, 0x80, 0x3e, 0x00, 0x7d, 0x01, 0x75];
-    // mov dx, 0x3f8; for each letter: mov al, letter; out dx, al
-    let print = [0xba, 0xf8, 0x03].into_iter().chain(b"AGAIN".iter().flat_map(|letter| [0xb0, *letter, 0xee]));
+    // cli, because the BIOS writes its own text in a timer interrupt; mov dx, 0x3f8; mov al, letter; out dx, al; ...
+    let print = [0xfa, 0xba, 0xf8, 0x03].into_iter().chain(b"AGAIN".iter().flat_map(|letter| [0xb0, *letter, 0xee]));
     count.into_iter().chain([first_boot.len() as u8]).chain(first_boot).chain(print).collect()
 }
 
