@@ -66,6 +66,8 @@ pub enum Tool {
     Mmdebstrap,
     /// `mke2fs`: makes a file system from a folder.
     Mke2fs,
+    /// `sfdisk`: writes partition tables.
+    Sfdisk,
     /// `chromium`: shows the web dashboard in tests.
     Chromium,
     /// `chromedriver`: lets tests control Chromium.
@@ -85,6 +87,8 @@ pub const TESTS: &[Tool] = &[
     Tool::Xz,
     Tool::Bzip2,
     Tool::Zip,
+    Tool::Sfdisk,
+    Tool::Mke2fs,
     Tool::Ssh,
     Tool::Cpio,
     Tool::Groff,
@@ -141,6 +145,7 @@ impl Tool {
             Self::Ovmf => "OVMF",
             Self::Mmdebstrap => "mmdebstrap",
             Self::Mke2fs => "mke2fs",
+            Self::Sfdisk => "sfdisk",
             Self::Chromium => "chromium",
             Self::Chromedriver => "chromedriver",
         }
@@ -218,6 +223,9 @@ impl Tool {
             (Self::Mmdebstrap, Debian | Ubuntu) => "mmdebstrap",
             (Self::Mmdebstrap, _) => return None,
             (Self::Mke2fs, _) => "e2fsprogs",
+            (Self::Sfdisk, Debian | Ubuntu) => "fdisk",
+            (Self::Sfdisk, Alpine) => "sfdisk",
+            (Self::Sfdisk, Fedora | Arch) => "util-linux",
             (Self::Chromium, _) | (Self::Chromedriver, Arch) => "chromium",
             (Self::Chromedriver, Debian) => "chromium-driver",
             (Self::Chromedriver, Ubuntu | Alpine) => "chromium-chromedriver",

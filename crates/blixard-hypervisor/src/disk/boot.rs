@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::inspect::InspectError;
+use super::kind::HEAD_BYTES;
 use super::qcow2::Flaw;
 use super::search_path;
 use crate::process;
@@ -95,6 +96,11 @@ fn read_blocks(mut file: impl Read + Seek, first: u64, count: u64) -> io::Result
     let mut bytes = vec![];
     file.chain(io::repeat(0)).take(count * BLOCK_BYTES as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+/// Reads the first bytes of the disk in a qcow2 image.
+pub(super) fn qcow2_head(tool: &Path, path: &Path) -> io::Result<Vec<u8>> {
+    read_qcow2(tool, path, 0, HEAD_BYTES / BLOCK_BYTES as u64)
 }
 
 fn read_qcow2(tool: &Path, path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {

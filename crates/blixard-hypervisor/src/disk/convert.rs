@@ -37,17 +37,13 @@ pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked:
     let vhd_type = last.starts_with(VHD_MARK).then_some(last[VHD_TYPE_AT]);
     let number = |at: usize| head[at..at + 4].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let has = |text: &str| head.windows(text.len()).any(|window| window.eq_ignore_ascii_case(text.as_bytes()));
-    let needs_others = || {
-        let advice = "make one file of them with `qemu-img convert -O qcow2`";
-        Flaw::Refused(format!("it is a snapshot or a part of a disk, and needs other files; {advice}"))
-    };
     Ok(Some(match kind {
         Some(Kind::Raw) if vhd_type == Some(VHD_FIXED) => json!({ "driver": "raw", "size": before_last }),
         Some(Kind::Raw) if (is_unpacked || is_sparse) && bytes.is_multiple_of(SECTOR_BYTES) => {
             json!({ "driver": "raw" })
         }
         Some(Kind::Vhd) if vhd_type.is_none() => return Err(damaged("its last sector is missing")),
-        Some(Kind::Vhd) if head[VHD_TYPE_AT] != VHD_DYNAMIC => return Err(needs_others()),
+        Some(Kind::Vhd) if head[VHD_TYPE_AT] != VHD_DYNAMIC => return Err(needs_other_files()),
         // The size that follows from the geometry can be smaller, which would cut off the end of the disk.
         Some(Kind::Vhd) => json!({ "driver": "vpc", "force_size_calc": "current_size" }),
         Some(Kind::Vhdx) => json!({ "driver": "vhdx" }),
@@ -61,12 +57,18 @@ pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked:
             let has_capacity = number(12) != 0 || number(16) != 0;
             let is_one_file = has("\"monolithicSparse\"") || has("\"streamOptimized\"");
             if !has_capacity || !is_one_file || has("parentFileNameHint") {
-                return Err(needs_others());
+                return Err(needs_other_files());
             }
             json!({ "driver": "vmdk", "backing": null })
         }
         _ => return Ok(None),
     }))
+}
+
+/// Returns the refusal of a disk that is not whole without other files.
+pub(super) fn needs_other_files() -> Flaw {
+    let advice = "make one file of them with `qemu-img convert -O qcow2`";
+    Flaw::Refused(format!("it is a snapshot or a part of a disk, and needs other files; {advice}"))
 }
 
 /// Converts a disk that `qemu-img` reads with these options.

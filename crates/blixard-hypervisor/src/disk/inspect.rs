@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::kind::{Kind, SECTOR_BYTES, read_head};
 use super::qcow2::{self, Flaw};
-use super::search_path;
+use super::{boot, length, search_path};
 use crate::process;
 use crate::spec::DiskFormat;
 
@@ -88,19 +88,24 @@ fn inspect(path: &Path) -> Result<DiskFacts, Flaw> {
 /// Inspects the content of a file that has `file_bytes` bytes.
 pub(crate) fn inspect_content(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<DiskFacts, Flaw> {
     let refused = |reason: String| Err(Flaw::Refused(reason));
-    match Kind::of(&read_head(file)?) {
+    let head = read_head(file)?;
+    match Kind::of(&head) {
         Some(Kind::Raw) => {}
         Some(Kind::Qcow2) => {
             file.seek(SeekFrom::Start(0))?;
             let virtual_bytes = qcow2::check(file, file_bytes)?;
             return Ok(DiskFacts { format: DiskFormat::Qcow2, virtual_bytes, file_bytes, is_confirmed: false });
         }
-        Some(kind @ Kind::Unsupported(_)) => {
+        Some(kind @ (Kind::Unsupported(_) | Kind::VmdkDescriptor)) => {
             return refused(format!("it is {kind}; make a qcow2 of it with `qemu-img convert -O qcow2`"));
         }
+        Some(kind @ Kind::UnsupportedArchive(_)) => return refused(format!("it is {kind}; unpack it first")),
+        Some(kind @ Kind::WebPage) => return refused(format!("it is {kind}; download the file that it links to")),
         Some(kind) => return refused(format!("it is {kind}; `blixard image import` converts it when it is a file")),
         None => return refused("it is neither a qcow2 nor a raw disk with a boot sector or a file system".into()),
     }
+
+    length::check(&head, file_bytes)?;
     if !file_bytes.is_multiple_of(SECTOR_BYTES) {
         return refused(format!(
             "it is a raw disk of {file_bytes} bytes, which is not a whole number of sectors: is it complete?"
@@ -138,7 +143,8 @@ fn confirm(path: &Path, tool: &Path, facts: &DiskFacts) -> Result<(), Flaw> {
     if !matches!(check.status.code(), Some(0 | 3)) {
         return refused("reports it as damaged", &check.stderr);
     }
-    Ok(())
+
+    length::check(&boot::qcow2_head(tool, &path)?, facts.virtual_bytes)
 }
 
 #[cfg(test)]

@@ -1,13 +1,18 @@
 //! Disks and kernels: checks and conversion of files from other sources, and the overlay that a vm writes to.
 
+mod archive;
 pub(crate) mod boot;
 mod convert;
+mod extents;
 pub(crate) mod inspect;
 pub(crate) mod kernel;
 mod kind;
+mod length;
 pub(crate) mod overlay;
+mod ovf;
 pub(crate) mod qcow2;
 mod scratch;
+mod select;
 mod unpack;
 
 use std::path::{Path, PathBuf};

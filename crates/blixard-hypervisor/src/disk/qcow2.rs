@@ -192,8 +192,9 @@ fn check_cluster(
         // The low bits are an offset in bytes, the bits above it a number of further sectors.
         let offset_bits = 62 - (header.cluster_bits - 8);
         let offset = entry & ((1 << offset_bits) - 1);
-        // The last sector may be incomplete at the end of the file, but the first one must exist.
-        if offset >= file_bytes {
+        let further_sectors = (entry & (COMPRESSED - 1)) >> offset_bits;
+        // The last sector may be incomplete at the end of the file, but it must begin there.
+        if offset.max((offset / 512 + further_sectors) * 512) >= file_bytes {
             return refuse(format!("it is cut off: compressed data at {offset} lies beyond its end at {file_bytes}"));
         }
         return Ok(());

@@ -16,6 +16,8 @@ const HOURS_MAX: u64 = 6;
 /// Blocks of this length are not written when they have only zeros.
 const BLOCK_BYTES: usize = 64 << 10;
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+/// Name of the step that decompresses and extracts.
+pub(super) const UNPACKING: &str = "unpacking";
 /// Bytes copied between two checks of the limits.
 const STEP_BYTES: u64 = 4 << 20;
 
@@ -60,20 +62,27 @@ impl<'a> Scratch<'a> {
     }
 
     /// Copies content into a new sparse file.
-    pub(super) fn copy(&self, step: &str, mut content: impl Read) -> Result<File, Flaw> {
-        let (file, mut buffer, mut bytes) = (self.file()?, Vec::new(), 0);
+    pub(super) fn copy(&self, step: &str, content: impl Read) -> Result<File, Flaw> {
+        let file = self.file()?;
+        file.set_len(self.write(step, &file, 0, content)?)?;
+        Ok(file)
+    }
+
+    /// Writes content to an unwritten part of a file, and returns the offset after it. Zeros are left out, so the caller
+    /// sets the length of the file.
+    pub(super) fn write(&self, step: &str, file: &File, mut at: u64, mut content: impl Read) -> Result<u64, Flaw> {
+        let mut buffer = Vec::new();
         while (&mut content).take(STEP_BYTES).read_to_end(&mut buffer).map_err(damaged)? > 0 {
-            self.advance(step, bytes)?;
+            self.advance(step, at)?;
             for block in buffer.chunks(BLOCK_BYTES) {
                 if !ZEROS.starts_with(block) {
-                    file.write_all_at(block, bytes).map_err(|error| self.unusable(&error))?;
+                    file.write_all_at(block, at).map_err(|error| self.unusable(&error))?;
                 }
-                bytes += block.len() as u64;
+                at += block.len() as u64;
             }
             buffer.clear();
         }
-        file.set_len(bytes)?;
-        Ok(file)
+        Ok(at)
     }
 }
 

@@ -1,116 +1,94 @@
 //! Finds the disk in a file that a user imports: decompresses the file, takes the disk out of an archive, and converts
-//! it to qcow2. Names in archives appear only in messages, and never become paths.
+//! it to qcow2.
 
 use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
-use super::convert;
-use super::inspect::InspectError;
+use super::archive::Archive;
+use super::inspect::{InspectError, inspect_content};
 use super::kind::{Kind, read_head};
 use super::qcow2::Flaw;
-use super::scratch::{Scratch, damaged};
+use super::scratch::{Scratch, UNPACKING, damaged};
+use super::{convert, select};
 use crate::process::Converter;
 
 /// Maximum number of archives and compressions around a disk.
 const LAYERS_MAX: usize = 4;
-const STEP: &str = "unpacking";
+/// Most bytes after the last member of a gzip file.
+const TRAILER_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the disk in a regular file as a temporary file in `folder`, or `None` when the file needs no unpacking and
-/// no conversion. Calls `report` with the current step and the bytes that it has written. It blocks.
+/// no conversion. Refuses a file without a whole disk. Calls `report` with the current step and the bytes that it has
+/// written. It blocks.
 pub fn unpack_disk(path: &Path, folder: &Path, report: &dyn Fn(&str, u64)) -> Result<Option<File>, InspectError> {
-    unpack(path, &Scratch::new(folder, report)).map_err(|flaw| InspectError::new(path, flaw))
+    prepare(path, &Scratch::new(folder, report)).map_err(|flaw| InspectError::new(path, flaw))
 }
 
-fn unpack(path: &Path, scratch: &Scratch) -> Result<Option<File>, Flaw> {
+fn prepare(path: &Path, scratch: &Scratch) -> Result<Option<File>, Flaw> {
     let mut file = File::open(path)?;
-    for layer in 0..=LAYERS_MAX {
-        let head = read_head(&mut file)?;
+    let is_packed = matches!(Kind::of(&head_of(&mut file)?), Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip));
+    let no_disk = || Flaw::Refused("no disk was found in the archive; unpack it, and import the disk".into());
+    let mut file = unpack(file, 0, scratch)?.ok_or_else(no_disk)?;
+
+    let head = head_of(&mut file)?;
+    let kind = Kind::of(&head);
+    let options = convert::options(kind, &head, &file, is_packed)?;
+
+    // The node inspects the disk again, but only after an upload of minutes.
+    if options.is_none() || kind == Some(Kind::Raw) {
+        let bytes = file.metadata()?.len();
+        inspect_content(&mut file, bytes)?;
         file.rewind()?;
-        file = match Kind::of(&head) {
-            Some(Kind::Compressed("gzip")) => scratch.copy(STEP, flate2::read::MultiGzDecoder::new(file))?,
-            Some(Kind::Compressed(program)) => decompress(program, file, scratch)?,
-            Some(Kind::Tar) => disk_in_tar(file, scratch)?,
-            Some(Kind::Zip) => disk_in_zip(file, scratch)?,
-            kind => {
-                let is_unpacked = layer > 0;
-                return match convert::options(kind, &head, &file, is_unpacked)? {
-                    Some(options) => convert::to_qcow2(file, options, scratch).map(Some),
-                    None => Ok(is_unpacked.then_some(file)),
-                };
-            }
-        };
     }
-    Err(Flaw::Refused(format!("it is packed more than {LAYERS_MAX} times; unpack it first")))
+    match options {
+        Some(options) => convert::to_qcow2(file, options, scratch).map(Some),
+        None => Ok(is_packed.then_some(file)),
+    }
+}
+
+fn head_of(file: &mut File) -> io::Result<Vec<u8>> {
+    file.rewind()?;
+    let head = read_head(file)?;
+    file.rewind()?;
+    Ok(head)
+}
+
+/// Removes all compressions and archives around a file that was within `layers` of them. Returns `None` for an archive
+/// without a disk.
+fn unpack(mut file: File, layers: usize, scratch: &Scratch) -> Result<Option<File>, Flaw> {
+    let inner = |file| unpack(file, layers + 1, scratch);
+    match Kind::of(&head_of(&mut file)?) {
+        Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip) if layers == LAYERS_MAX => {
+            Err(Flaw::Refused(format!("it is packed more than {LAYERS_MAX} times; unpack it first")))
+        }
+        Some(Kind::Compressed("gzip")) => inner(gunzip(file, scratch)?),
+        Some(Kind::Compressed(program)) => inner(decompress(program, file, scratch)?),
+        Some(Kind::Tar) => select::disk(Archive::tar(file)?, scratch, &inner),
+        Some(Kind::Zip) => select::disk(Archive::zip(file)?, scratch, &inner),
+        _ => Ok(Some(file)),
+    }
+}
+
+fn gunzip(file: File, scratch: &Scratch) -> Result<File, Flaw> {
+    let (mut input, output, mut end) = (BufReader::new(file), scratch.file()?, 0);
+    while input.fill_buf()?.first() == Some(&0x1f) {
+        end = scratch.write(UNPACKING, &output, end, flate2::bufread::GzDecoder::new(&mut input))?;
+    }
+    output.set_len(end)?;
+
+    // Tape formats pad the file with zeros, and OpenWrt appends its metadata. Other data may be a damaged member.
+    let mut rest = Vec::new();
+    input.take(TRAILER_BYTES_MAX).read_to_end(&mut rest)?;
+    let is_padding = rest.iter().all(|byte| *byte == 0) && (rest.len() as u64) < TRAILER_BYTES_MAX;
+    let is_metadata = rest.last_chunk::<16>().is_some_and(|trailer| trailer.starts_with(b"FWx0"));
+    if is_padding || is_metadata { Ok(output) } else { Err(damaged("other data follows the compressed data")) }
 }
 
 fn decompress(program: &str, file: File, scratch: &Scratch) -> Result<File, Flaw> {
     let (content, output) = io::pipe()?;
     let tool = Converter::start(program, &["-d", "-c"], file, output.into())?;
-    let unpacked = scratch.copy(STEP, content)?;
+    let unpacked = scratch.copy(UNPACKING, content)?;
     tool.finish()?.map_err(damaged)?;
     Ok(unpacked)
-}
-
-fn disk_in_tar(file: File, scratch: &Scratch) -> Result<File, Flaw> {
-    let (mut archive, mut found) = (tar::Archive::new(file), Found::default());
-    for entry in archive.entries_with_seek()? {
-        let entry = entry.map_err(damaged)?;
-        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        found.consider(name, entry.size(), entry, scratch)?;
-    }
-    found.into_file()
-}
-
-fn disk_in_zip(file: File, scratch: &Scratch) -> Result<File, Flaw> {
-    let (mut archive, mut found) = (zip::ZipArchive::new(file).map_err(damaged)?, Found::default());
-    for index in 0..archive.len() {
-        let entry = archive.by_index(index).map_err(|error| Flaw::Refused(format!("{error}; unpack it first")))?;
-        let name = String::from_utf8_lossy(entry.name_raw()).into_owned();
-        found.consider(name, entry.size(), entry, scratch)?;
-    }
-    found.into_file()
-}
-
-/// Entries of an archive that may be its disk. Packed entries count only if no entry is a disk itself.
-#[derive(Default)]
-struct Found {
-    disks: Candidates,
-    packed: Candidates,
-}
-
-#[derive(Default)]
-struct Candidates {
-    first: Option<(String, File)>,
-    /// Name of another one.
-    other: Option<String>,
-}
-
-impl Found {
-    fn consider(&mut self, name: String, bytes: u64, mut content: impl Read, scratch: &Scratch) -> Result<(), Flaw> {
-        let head = read_head(&mut content).map_err(damaged)?;
-        let Some(kind) = Kind::of(&head) else { return Ok(()) };
-        let candidates = if kind.is_packed() { &mut self.packed } else { &mut self.disks };
-        if candidates.first.is_some() {
-            candidates.other = Some(name);
-            return Ok(());
-        }
-        let file = scratch.copy(STEP, head.as_slice().chain(content))?;
-        if file.metadata()?.len() != bytes {
-            return Err(damaged(format!("{name:?} should have {bytes} bytes")));
-        }
-        candidates.first = Some((name, file));
-        Ok(())
-    }
-
-    fn into_file(self) -> Result<File, Flaw> {
-        let Candidates { first, other } = if self.disks.first.is_some() { self.disks } else { self.packed };
-        match (first, other) {
-            (Some((_, file)), None) => Ok(file),
-            (Some((name, _)), Some(other)) => Err(Flaw::Refused(format!(
-                "the archive has several disks, such as {name:?} and {other:?}; unpack it, and import the one that boots"
-            ))),
-            (None, _) => Err(Flaw::Refused("no disk was found in the archive; unpack it, and import the disk".into())),
-        }
-    }
 }

@@ -12,6 +12,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
 
+use super::image::without_secrets;
 use super::output;
 use super::progress::{ByteBar, StatusLine};
 use crate::failure::{Exit, Failure};
@@ -67,6 +68,11 @@ impl Source {
             return Ok(Self { reader, name: "standard input".to_owned(), bytes_total: None, failure });
         }
         let name = path.display().to_string();
+        if name.contains("://") && !path.exists() {
+            let failure = Failure::usage(format!("{} is a URL, and only a disk is downloaded", without_secrets(&name)));
+            bail!(failure.next_step("download the file first"));
+        }
+
         let file = File::open(path).await.with_context(|| format!("open {name}"))?;
         let meta = file.metadata().await.with_context(|| format!("open {name}"))?;
         if meta.is_dir() {
@@ -78,8 +84,10 @@ impl Source {
     }
 
     /// Opens a disk like [`Self::open`]. Unpacks and converts a regular file first, if a node cannot use it as it is.
-    pub(super) async fn open_disk(path: &Path) -> anyhow::Result<Self> {
-        let source = Self::open(path).await?;
+    /// Messages show `name` in place of the path.
+    pub(super) async fn open_disk(path: &Path, name: Option<&str>) -> anyhow::Result<Self> {
+        let mut source = Self::open(path).await?;
+        source.name = name.map_or(source.name, str::to_owned);
         if source.bytes_total.is_none() {
             return Ok(source);
         }
@@ -91,7 +99,9 @@ impl Source {
             Ok(Some(disk)) => {
                 Ok(Self { bytes_total: Some(disk.metadata()?.len()), reader: Box::new(File::from_std(disk)), ..source })
             }
-            Err(refusal @ InspectError::Refused { .. }) => bail!(Failure::new(Exit::Conflict, refusal)),
+            Err(InspectError::Refused { reason, .. }) => {
+                bail!(Failure::new(Exit::Conflict, format!("{} cannot be used: {reason}", source.name)))
+            }
             Err(error) => Err(error.into()),
         }
     }

@@ -1,11 +1,15 @@
 //! `blixard image`: the images that vms boot from.
 
+mod address;
 mod cache;
 mod checksums;
 mod download;
 mod explain;
+mod http;
 mod import;
-mod library;
+pub(super) mod library;
+mod list_file;
+mod releases;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +26,9 @@ use super::output::{self, Output, Table};
 use super::progress::ByteBar;
 use super::values;
 use crate::failure::{Exit, Failure};
-pub(super) use import::{import_file, import_named, name_after};
+pub(super) use address::without_secrets;
+pub(super) use import::{import_entry, import_file, name_after};
+pub(super) use list_file::Entry;
 
 /// Commands of `blixard image`.
 #[derive(Debug, Subcommand)]

@@ -55,7 +55,15 @@ fn text_without_tickets(error: &mut clap::Error) -> Option<String> {
         // `without_tickets` does not recognize every part of a ticket.
         error.insert(ContextKind::InvalidValue, ContextValue::String("(hidden)".to_owned()));
     }
-    let shown = without_tickets(&error.render().to_string());
+    let mut shown = without_tickets(&error.render().to_string());
+    // clap repeats a misplaced URL, which may have a password.
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(url)) = error.get(kind)
+            && url.contains("://")
+        {
+            shown = shown.replace(url, &super::image::without_secrets(url));
+        }
+    }
     (shown != text).then_some(shown)
 }
 

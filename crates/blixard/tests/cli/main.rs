@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod archives;
 mod console;
 mod contexts;
 mod dashboard;
@@ -13,6 +14,7 @@ mod first_steps;
 mod flags;
 mod images;
 mod journal;
+mod library;
 mod node_dashboard;
 mod nodes;
 mod output;
@@ -29,3 +31,4 @@ mod shell;
 mod test_node;
 mod top;
 mod vms;
+mod web_server;

@@ -6,39 +6,151 @@
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use reqwest::header::{CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
-use reqwest::{Client, Response, StatusCode, Url, redirect};
+use reqwest::StatusCode;
+use reqwest::header::{CONTENT_DISPOSITION, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 
 use super::super::output;
 use super::super::progress::{ByteBar, StatusLine};
-use super::checksums::Checksum;
-use super::library::Remote;
+use super::address::{self, Address};
+use super::checksums::{Checksum, Expected, List};
+use super::http::{self, ATTEMPTS_MAX, Answer, Cause, Http, RequestError};
 use crate::failure::{Exit, Failure};
 
-/// Longest time in which a server may send nothing.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-const REDIRECTS_MAX: usize = 10;
-/// Failed attempts in a row that add nothing to the file, before the command gives up.
-const FAILURES_MAX: u32 = 4;
-/// Wait after the first of them. It doubles each time.
-const RETRY_WAIT: Duration = Duration::from_millis(250);
-/// Largest list of hashes or images.
-const SMALL_BYTES_MAX: usize = 4 << 20;
 /// Space that a download leaves free.
 const FREE_BYTES_MIN: u64 = 256 << 20;
+/// Smallest download that is kept when its import is refused.
+const KEPT_BYTES_MIN: u64 = 64 << 20;
 
-/// Complete and verified file. The lock keeps other commands from changing it.
+/// File to download.
+pub(super) struct Remote {
+    pub(super) address: Address,
+    pub(super) checksum: Option<Hashes>,
+    /// Advice for the case that the server does not have the file.
+    pub(super) if_missing: String,
+}
+
+/// Place of the hash of a download.
+pub(super) enum Hashes {
+    At(Address),
+    Text(String),
+}
+
+impl Hashes {
+    /// Parses a hash, a line of a list of hashes, or the URL of such a list.
+    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
+        if address::is_url(text) {
+            return Address::parse(text).map(Self::At);
+        }
+        let unusable = Failure::usage("a checksum is a SHA-256 or SHA-512 hash, or the URL of a list of them");
+        List::parse(text, vec![]).map(|_| Self::Text(text.to_owned())).ok_or(unusable)
+    }
+
+    async fn load(&self) -> anyhow::Result<List> {
+        let list = match self {
+            Self::Text(text) => List::parse(text, vec![]),
+            Self::At(address) => {
+                let mut folder = address.path();
+                folder.pop();
+                List::parse(&http::text(address, false, ATTEMPTS_MAX).await?, folder)
+            }
+        };
+        list.context("the list of checksums has no SHA-256 or SHA-512 hash")
+    }
+}
+
+/// File in the cache. The lock keeps other commands from changing it.
 pub(super) struct Download {
     path: PathBuf,
     file: File,
+    /// Name for messages.
+    name: String,
+    /// Hashes that the file must have. They are known once the server has answered.
+    expected: Option<Expected>,
+    /// True if a mirror or an earlier request has supplied content, which may be outdated.
+    may_be_stale: bool,
+}
+
+/// Returns the file in the cache for a URL.
+pub(super) fn cache_path(folder: &str, address: &Address) -> anyhow::Result<PathBuf> {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+    let folder = cache.context("there is no folder for downloads: set XDG_CACHE_HOME")?.join("blixard").join(folder);
+    fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    Ok(folder.join(&blake3::hash(address.url().as_str().as_bytes()).to_hex()[..32]))
+}
+
+/// Downloads and verifies an image.
+pub(super) async fn fetch(remote: &Remote) -> anyhow::Result<Download> {
+    let mut is_repeated = false;
+    loop {
+        let list = match &remote.checksum {
+            Some(hashes) => Some(hashes.load().await.map_err(|error| explained(error, remote, false))?),
+            None => None,
+        };
+
+        let mut download = Download::open(&remote.address)?;
+        if let Err(error) = download.complete(&remote.address, list.as_ref()).await {
+            let can_continue = download.bytes()? > 0 && download.version_path().exists();
+            if !can_continue {
+                download.remove();
+            }
+            return Err(explained(error.context(format!("download {}", remote.address)), remote, can_continue));
+        }
+
+        let Some(mismatch) = download.verify().await? else { return Ok(download) };
+        let may_be_stale = download.may_be_stale;
+        download.remove();
+        if is_repeated || !may_be_stale {
+            bail!(mismatch);
+        }
+        output::note(&format!("note: {}; downloading it once more", output::clean(&mismatch.to_string())));
+        is_repeated = true;
+    }
+}
+
+/// Adds the next step to the failure of a request.
+fn explained(error: anyhow::Error, remote: &Remote, can_continue: bool) -> anyhow::Error {
+    let Some(cause) = error.downcast_ref::<RequestError>().map(|failed| failed.cause) else { return error };
+    let next_step = match cause {
+        Cause::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => &remote.if_missing,
+        Cause::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+            "a URL takes a login as https://USER:PASSWORD@HOST/PATH; a signed link may have expired"
+        }
+        Cause::WebPage => "open the URL in a browser, and copy the link to the file itself",
+        Cause::Certificate => "SSL_CERT_FILE names a file with the certificates to trust",
+        _ if can_continue => "the same command continues the download",
+        Cause::Status(_) => "try again later",
+        Cause::Other => "check the URL, and `https_proxy` if this host needs a proxy",
+    };
+    let exit = if cause == Cause::WebPage { Exit::Conflict } else { Exit::Failure };
+    Failure::new(exit, format!("{error:#}")).next_step(next_step).into()
 }
 
 impl Download {
+    /// Opens and locks the file for a URL.
+    fn open(address: &Address) -> anyhow::Result<Self> {
+        let path = cache_path("downloads", address)?;
+        let opened = File::options().create(true).truncate(false).write(true).open(&path);
+        let file = opened.with_context(|| format!("create {}", path.display()))?;
+
+        let busy =
+            Failure::new(Exit::Conflict, format!("another command downloads {address}")).next_step("wait for it");
+        file.try_lock().map_err(|_| busy)?;
+        Ok(Self { path, file, name: address.file_name(), expected: None, may_be_stale: false })
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn bytes(&self) -> std::io::Result<u64> {
+        Ok(self.file.metadata()?.len())
     }
 
     fn version_path(&self) -> PathBuf {
@@ -51,173 +163,154 @@ impl Download {
         let _ = fs::remove_file(self.version_path());
         let _ = fs::remove_file(&self.path);
     }
-}
 
-pub(super) fn is_url(text: &str) -> bool {
-    ["https://", "http://"]
-        .iter()
-        .any(|scheme| text.get(..scheme.len()).is_some_and(|own| own.eq_ignore_ascii_case(scheme)))
-}
-
-/// Returns a URL for messages, without a password or a signed query.
-fn shown(url: &Url) -> String {
-    format!("{}{}", url.origin().ascii_serialization(), url.path())
-}
-
-/// Returns a client with the host's certificates and the proxy of the environment. Unless content is verified, it
-/// follows no redirect from HTTPS to HTTP.
-fn client(is_verified: bool) -> anyhow::Result<Client> {
-    // This fails if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let policy = redirect::Policy::custom(move |next| {
-        let is_downgrade = next.url().scheme() != "https" && next.previous().iter().any(|url| url.scheme() == "https");
-        match next.previous().len() {
-            _ if is_downgrade && !is_verified => next.error("the server redirects from HTTPS to HTTP"),
-            count if count > REDIRECTS_MAX => next.error("the server redirects without end"),
-            _ => next.follow(),
+    /// Removes a file whose import was refused, unless it took long to get: the user may want to unpack it by hand.
+    pub(super) fn set_aside(self) {
+        if self.bytes().is_ok_and(|bytes| bytes < KEPT_BYTES_MIN) {
+            return self.remove();
         }
-    });
-    let builder = Client::builder().user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION"))).redirect(policy);
-    builder.connect_timeout(SILENCE_MAX).read_timeout(SILENCE_MAX).build().context("prepare HTTPS")
-}
-
-fn parse(url: &str) -> anyhow::Result<Url> {
-    Ok(Url::parse(url).map_err(|error| Failure::usage(format!("a URL cannot be read: {error}")))?)
-}
-
-/// Downloads a small file into memory.
-pub(super) async fn small(url: &str) -> anyhow::Result<Vec<u8>> {
-    let url = parse(url)?;
-    let read = async {
-        let answer = client(false)?.get(url.clone()).send().await.and_then(Response::error_for_status);
-        let (mut answer, mut content) = (answer.map_err(reqwest::Error::without_url)?, Vec::new());
-        while let Some(piece) = answer.chunk().await.map_err(reqwest::Error::without_url)? {
-            content.extend_from_slice(&piece);
-            ensure!(content.len() <= SMALL_BYTES_MAX, "it has more than {SMALL_BYTES_MAX} bytes");
+        if self.expected.is_none() {
+            // The content may be damaged, so the next command begins anew.
+            let _ = fs::remove_file(self.version_path());
         }
-        Ok(content)
-    };
-    read.await.with_context(|| format!("download {}", shown(&url)))
-}
+        output::note(&format!("note: the download stays in {}", self.path.display()));
+    }
 
-async fn expected_hash(checksum: &str, file: &str) -> anyhow::Result<Checksum> {
-    if !is_url(checksum) {
-        return Ok(
-            Checksum::parse(checksum).ok_or(Failure::usage("a checksum is a SHA-256 or SHA-512 hash, or a URL"))?
-        );
-    }
-    let list = small(checksum).await?;
-    let missing = || anyhow!("the list of checksums has no SHA-256 or SHA-512 hash of {file}");
-    Checksum::find(&String::from_utf8_lossy(&list), file).ok_or_else(missing)
-}
-
-/// Downloads and verifies an image.
-pub(super) async fn fetch(remote: &Remote) -> anyhow::Result<Download> {
-    let url = parse(&remote.url)?;
-    let name = url.path_segments().and_then(|mut parts| parts.next_back()).unwrap_or_default().to_owned();
-    let expected = match &remote.checksum {
-        Some(checksum) => Some(expected_hash(checksum, &name).await?),
-        None => None,
-    };
-    let (client, mut download) = (client(expected.is_some())?, open(&url)?);
-    let (mut failures, mut most_bytes) = (0, download.file.metadata()?.len());
-    while let Err(error) = attempt(&client, &url, &name, &mut download).await {
-        let bytes = download.file.metadata()?.len();
-        failures = if bytes > most_bytes { 1 } else { failures + 1 };
-        most_bytes = most_bytes.max(bytes);
-        let may_pass = error
-            .downcast_ref::<reqwest::Error>()
-            .is_some_and(|error| !error.is_redirect() && error.status().is_none_or(|status| status.is_server_error()));
-        if failures >= FAILURES_MAX || !may_pass {
-            let failure = Failure::new(Exit::Failure, format!("download {}: {error:#}", shown(&url)));
-            if bytes == 0 {
-                download.remove();
-                bail!(failure.next_step("check the URL, and `https_proxy` if this host needs a proxy"));
-            }
-            bail!(failure.next_step("the same command continues the download"));
-        }
-        tokio::time::sleep(RETRY_WAIT * 2_u32.pow(failures - 1)).await;
-    }
-    let Some(expected) = expected else {
-        output::note("note: the download is not verified; --checksum takes a hash, or the URL of a list of hashes");
-        return Ok(download);
-    };
-    let line = StatusLine::start();
-    line.set(&format!("verifying {name}"));
-    let (content, kind) = (File::open(&download.path)?, expected.clone());
-    let found = tokio::task::spawn_blocking(move || kind.of_same_kind(content)).await?.context("read the download")?;
-    if found != expected {
-        download.remove();
-        let failure = Failure::new(Exit::Damaged, format!("{name} has the hash {found}, and {expected} was expected"));
-        bail!(failure.next_step("the file is removed; try again, because its publisher may just have replaced it"));
-    }
-    Ok(download)
-}
-
-/// Opens and locks the file for a URL.
-fn open(url: &Url) -> anyhow::Result<Download> {
-    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
-    let folder = cache.context("there is no folder for downloads: set XDG_CACHE_HOME")?.join("blixard/downloads");
-    let path = folder.join(&blake3::hash(url.as_str().as_bytes()).to_hex()[..32]);
-    let opened =
-        fs::create_dir_all(&folder).and_then(|()| File::options().create(true).truncate(false).write(true).open(&path));
-    let file = opened.with_context(|| format!("create {}", path.display()))?;
-    let busy =
-        |_| Failure::new(Exit::Conflict, format!("another command downloads {}", shown(url))).next_step("wait for it");
-    file.try_lock().map_err(busy)?;
-    Ok(Download { path, file })
-}
-
-/// Requests the missing part of the file, and writes what arrives.
-async fn attempt(client: &Client, url: &Url, name: &str, download: &mut Download) -> anyhow::Result<()> {
-    let version = fs::read_to_string(download.version_path()).ok();
-    // The last byte is requested again, so that a complete file is an ordinary case.
-    let known = version.zip(download.file.metadata()?.len().checked_sub(1));
-    let mut request = client.get(url.clone());
-    if let Some((version, last)) = &known {
-        request = request.header(RANGE, format!("bytes={last}-")).header(IF_RANGE, version);
-    }
-    let mut answer = request.send().await.map_err(reqwest::Error::without_url)?;
-    let header = |answer: &Response, name| Some(answer.headers().get(name)?.to_str().ok()?.to_owned());
-    let version_of = |answer: &Response| {
-        header(answer, ETAG).filter(|tag| !tag.starts_with("W/")).or_else(|| header(answer, LAST_MODIFIED))
-    };
-    let continues = |(version, last): &(String, u64)| {
-        let is_rest = header(&answer, CONTENT_RANGE).is_some_and(|range| range.starts_with(&format!("bytes {last}-")));
-        answer.status() == StatusCode::PARTIAL_CONTENT
-            && is_rest
-            && version_of(&answer).is_none_or(|own| own == *version)
-    };
-    let start = known.filter(continues).map(|(_, last)| last);
-    if start.is_none() && matches!(answer.status(), StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE) {
-        // The server has ignored the version, and its file has changed.
-        answer = client.get(url.clone()).send().await.map_err(reqwest::Error::without_url)?;
-    }
-    let mut answer = answer.error_for_status().map_err(reqwest::Error::without_url)?;
-    let start = start.unwrap_or(0);
-    download.file.set_len(start)?;
-    download.file.seek(SeekFrom::Start(start))?;
-    match version_of(&answer) {
-        Some(version) => fs::write(download.version_path(), version)?,
-        None if start == 0 => drop(fs::remove_file(download.version_path())),
-        None => {}
-    }
-    let free = nix::sys::statvfs::fstatvfs(&download.file)?;
-    let mut room = (free.blocks_available() * free.fragment_size()).saturating_sub(FREE_BYTES_MIN);
-    let full = || anyhow!("the disk of {} is too full; set XDG_CACHE_HOME to another folder", download.path.display());
-    ensure!(answer.content_length().is_none_or(|bytes| bytes <= room), full());
-    let bar = ByteBar::start(name, answer.content_length().map(|rest| start + rest));
-    bar.set(start, start);
-    let received = async {
-        while let Some(piece) = answer.chunk().await.map_err(reqwest::Error::without_url)? {
-            room = room.checked_sub(piece.len() as u64).ok_or_else(full)?;
-            (&download.file).write_all(&piece).with_context(|| format!("write {}", download.path.display()))?;
-            bar.add(piece.len());
+    /// Repeats requests until the file is complete. Failures count only while the file does not grow.
+    async fn complete(&mut self, address: &Address, list: Option<&List>) -> anyhow::Result<()> {
+        let http = Http::new(list.is_some())?;
+        let (mut failures, mut most_bytes) = (0, self.bytes()?);
+        while let Err(error) = self.attempt(&http, address, list).await {
+            let bytes = self.bytes()?;
+            failures = if bytes > most_bytes { 1 } else { failures + 1 };
+            most_bytes = most_bytes.max(bytes);
+            http::back_off(error, failures, ATTEMPTS_MAX).await?;
         }
         Ok(())
-    };
-    let received = received.await;
-    bar.remove();
-    received
+    }
+
+    /// Requests the missing part of the file, and writes what arrives.
+    async fn attempt(&mut self, http: &Http, address: &Address, list: Option<&List>) -> anyhow::Result<()> {
+        let (mut answer, start) = self.request(http, address, list.is_some()).await?;
+        let bytes_total = match content_range(&answer) {
+            Some((_, total)) => total,
+            None => answer.response.content_length(),
+        };
+
+        // Nothing that has arrived earlier is given up for a page of a broken mirror.
+        let mut piece = answer.chunk().await?;
+        if start == 0 {
+            answer.ensure_no_page(piece.as_deref().unwrap_or_default())?;
+        }
+        self.expected = list.map(|list| list.find(&paths_of(address, &answer))).transpose()?;
+        self.may_be_stale |= start > 0 || answer.mirror.is_some();
+
+        self.file.set_len(start)?;
+        self.file.seek(SeekFrom::Start(start))?;
+        match versions_of(&answer, list.is_some()).next() {
+            _ if start > 0 => {}
+            Some(version) => fs::write(self.version_path(), version)?,
+            None => drop(fs::remove_file(self.version_path())),
+        }
+
+        let free = nix::sys::statvfs::fstatvfs(&self.file)?;
+        let mut room = (free.blocks_available() * free.fragment_size()).saturating_sub(FREE_BYTES_MIN);
+        let full = || anyhow!("the disk of {} is too full; set XDG_CACHE_HOME to another folder", self.path.display());
+        ensure!(bytes_total.is_none_or(|total| total.saturating_sub(start) <= room), full());
+
+        let bar = ByteBar::start(&self.name, bytes_total);
+        bar.set(start, start);
+        let received = async {
+            while let Some(content) = piece {
+                room = room.checked_sub(content.len() as u64).ok_or_else(full)?;
+                (&self.file).write_all(&content).with_context(|| format!("write {}", self.path.display()))?;
+                bar.add(content.len());
+                piece = answer.chunk().await?;
+            }
+            anyhow::Ok(())
+        };
+        let received = received.await;
+        bar.remove();
+        received?;
+
+        // Some caches answer with a part of the requested range.
+        let bytes = self.bytes()?;
+        match bytes_total {
+            Some(total) if bytes < total => {
+                bail!(RequestError::new(format!("the server has sent {bytes} of {total} bytes"), Cause::Other, true))
+            }
+            _ if bytes == 0 => bail!(RequestError::new("the file is empty", Cause::Other, answer.mirror.is_some())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns an answer with the rest of the file, or with all of it, and the offset at which it begins.
+    async fn request(&self, http: &Http, address: &Address, is_verified: bool) -> anyhow::Result<(Answer, u64)> {
+        let version = fs::read_to_string(self.version_path()).ok();
+        // The last byte is requested again, so that a complete file is an ordinary case.
+        if let Some((version, last)) = version.zip(self.bytes()?.checked_sub(1)) {
+            let answer = http.get(address, &[(RANGE, format!("bytes={last}-")), (IF_RANGE, version.clone())]).await?;
+            let versions: Vec<String> = versions_of(&answer, is_verified).collect();
+            let is_same = versions.is_empty() || versions.contains(&version);
+            match content_range(&answer) {
+                Some((start, _)) if start <= last && is_same => return Ok((answer, start)),
+                // The server has ignored the version, and its file has changed.
+                _ if matches!(answer.response.status().as_u16(), 206 | 416) => {}
+                _ => return Ok((answer, 0)),
+            }
+        }
+
+        let answer = http.get(address, &[]).await?;
+        let is_part = answer.response.status() == StatusCode::PARTIAL_CONTENT;
+        if is_part && content_range(&answer).is_none_or(|(start, _)| start > 0) {
+            bail!(RequestError::new("the server sends a part that was not requested", Cause::Other, true));
+        }
+        Ok((answer, 0))
+    }
+
+    /// Returns the failure to report if the file has none of the expected hashes.
+    async fn verify(&self) -> anyhow::Result<Option<Failure>> {
+        let Some(Expected { hashes, listed_as }) = &self.expected else {
+            output::note("note: the download is not verified; --checksum takes a hash, or the URL of a list of hashes");
+            return Ok(None);
+        };
+        let line = StatusLine::start();
+        line.set(&format!("verifying {}", self.name));
+
+        let (path, hashes) = (self.path.clone(), hashes.clone());
+        let compared = tokio::task::spawn_blocking(move || Checksum::mismatch(&hashes, &path)).await?;
+        let Some((found, expected)) = compared.context("read the download")? else { return Ok(None) };
+
+        let mut message = format!("{} has the hash {found}, and {expected} was expected", self.name);
+        message.extend(listed_as.as_ref().map(|path| format!(", which is listed for {path}")));
+        let next_step = match listed_as {
+            Some(_) => "the file is removed; check that the checksum is about this file, and try again",
+            None => "the file is removed; try again, because its publisher may just have replaced it",
+        };
+        Ok(Some(Failure::new(Exit::Damaged, message).next_step(next_step)))
+    }
+}
+
+/// Returns the first byte of a partial answer, and the length of the whole file.
+fn content_range(answer: &Answer) -> Option<(u64, Option<u64>)> {
+    let range = answer.header(CONTENT_RANGE).filter(|_| answer.response.status() == StatusCode::PARTIAL_CONTENT)?;
+    let (start, rest) = range.strip_prefix("bytes ")?.split_once('-')?;
+    Some((start.parse().ok()?, rest.split_once('/')?.1.parse().ok()))
+}
+
+/// Returns the values that identify this version of the file, the best first. Mirrors share the time of a file but not
+/// its tag. The time is less exact, so it comes first only if a hash verifies the result.
+fn versions_of(answer: &Answer, is_verified: bool) -> impl Iterator<Item = String> {
+    let (tag, time) = (answer.header(ETAG).filter(|tag| !tag.starts_with("W/")), answer.header(LAST_MODIFIED));
+    let ordered = if is_verified { [time, tag] } else { [tag, time] };
+    ordered.into_iter().flatten().filter(|version| version.is_ascii())
+}
+
+/// Returns the paths under which a list of hashes may know the file. A URL such as `get?id=7` has no name of its own.
+fn paths_of(address: &Address, answer: &Answer) -> Vec<Vec<String>> {
+    let attachment = answer.header(CONTENT_DISPOSITION).and_then(|value| {
+        let name = value.split(';').find_map(|part| part.trim().strip_prefix("filename="))?;
+        Some(vec![name.trim_matches('"').to_owned()])
+    });
+    [Some(address.path()), answer.mirror.as_ref().map(Address::path), attachment].into_iter().flatten().collect()
 }

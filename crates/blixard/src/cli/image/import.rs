@@ -12,8 +12,10 @@ use super::super::connect::NodeAddress;
 use super::super::files::{self, Source};
 use super::super::output::{self, Output};
 use super::super::progress::{ByteBar, StatusLine};
-use super::{download, kind_word, library, name_of};
-use crate::failure::{Exit, Failure};
+use super::address::{self, Address, without_secrets};
+use super::download::{self, Download, Hashes, Remote};
+use super::{Entry, kind_word, library, name_of};
+use crate::failure::{Exit, Failure, exit_of};
 
 /// Endings of the files of disks, archives and compressed files.
 const ENDINGS: &str = "qcow2 img raw iso vmdk vdi vhd vhdx ova box tar zip gz xz zst bz2";
@@ -60,42 +62,97 @@ struct Imported {
 }
 
 pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()> {
-    let Import { name, disk, checksum, kernel, initrd, root, cmdline, base, output } = import;
-    let paths = [&disk, &kernel, &initrd, &root].into_iter().flatten();
+    let paths = [&import.disk, &import.kernel, &import.initrd, &import.root].into_iter().flatten();
     if paths.filter(|path| files::is_stdio(path)).count() > 1 {
         bail!(Failure::usage("only one of the files can be standard input"));
     }
-    let given = disk.as_ref().or(kernel.as_ref()).map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
-    let name = name.map_or_else(|| name_after(&given), Ok)?;
-    let remote = match disk.as_deref() {
-        Some(path) if !files::is_stdio(path) && !path.exists() => library::locate(&given, checksum.as_deref()).await?,
+
+    let given = import.disk.as_ref().or(import.kernel.as_ref()).map(|path| path.to_string_lossy()).unwrap_or_default();
+    let remote = match &import.disk {
+        // A folder, such as `debian` in the source of a package, does not hide a name of the library.
+        Some(path) if !files::is_stdio(path) && (!path.exists() || path.is_dir()) => locate(&given).await?,
         _ => None,
     };
-    if checksum.is_some() && remote.is_none() {
-        bail!(Failure::usage("--checksum is for downloads, and the disk is no URL"));
-    }
-    let download = match remote {
-        Some(remote) => {
-            // A download takes minutes, so a cluster that cannot be reached is reported before.
-            node.ask(async |client| Ok(client.cluster(true).await?)).await?;
-            Some(download::fetch(&remote).await?)
-        }
-        None => None,
+    let name = match (&import.name, &remote) {
+        (Some(name), _) => name.clone(),
+        (None, Some(remote)) if address::is_url(&given) => name_of_file(&remote.address.file_name())?,
+        (None, Some(_)) => given.parse()?,
+        (None, None) => name_after(&given)?,
     };
-    let disk = download.as_ref().map(|download| download.path().to_owned()).or(disk);
+
+    let Some(mut remote) = remote else {
+        if import.checksum.is_some() {
+            bail!(Failure::usage("--checksum is for downloads, and the disk is no URL"));
+        }
+        return add(&node, name, &import, None).await;
+    };
+    if let Some(checksum) = &import.checksum {
+        remote.checksum = Some(Hashes::parse(checksum)?);
+    }
+
+    // A download takes minutes, so a cluster that cannot be reached is reported before.
+    node.ask(async |client| Ok(client.cluster(true).await?)).await?;
+    with_download(&remote, async |download| add(&node, name, &import, Some(download)).await).await
+}
+
+/// Returns the download for a URL or for a name of the library, and none for the path of a file.
+async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
+    if source.contains("://") {
+        let if_missing = "check the URL".to_owned();
+        return Ok(Some(Remote { address: Address::parse(source)?, checksum: None, if_missing }));
+    }
+
+    if let Ok(name) = source.parse()
+        && let Some(entry) = library::find(&name).await?
+    {
+        return library::remote(&name, &entry).await.map(Some);
+    }
+    if Path::new(source).try_exists().is_ok_and(|exists| !exists) {
+        let next_step = "a URL begins with https://; `blixard image search` lists the names that can be downloaded";
+        bail!(
+            Failure::new(Exit::Failure, format!("there is no file {}", without_secrets(source))).next_step(next_step)
+        );
+    }
+    Ok(None)
+}
+
+/// Downloads a file for `import`. The file stays for the next attempt, unless it was imported or refused.
+async fn with_download(
+    remote: &Remote,
+    import: impl AsyncFnOnce(&Download) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let download = download::fetch(remote).await?;
+    let imported = import(&download).await;
+    match imported.as_ref().map_or_else(exit_of, |()| Exit::Success) {
+        Exit::Success => download.remove(),
+        Exit::Conflict => download.set_aside(),
+        _ => {}
+    }
+    imported
+}
+
+/// Uploads the files, adds the image, and prints it. A download takes the place of the disk.
+async fn add(node: &NodeAddress, name: ImageName, import: &Import, download: Option<&Download>) -> anyhow::Result<()> {
+    let Import { disk, kernel, initrd, root, cmdline, base, output, .. } = import;
+
     // Opens all files before the first upload, so that a mistyped name is found early.
     let open = async |path: &Option<PathBuf>| match path {
         Some(path) => Source::open(path).await.map(Some),
         None => Ok(None),
     };
     let open_disk = async |path: &Option<PathBuf>| match path {
-        Some(path) => Source::open_disk(path).await.map(Some),
+        Some(path) => Source::open_disk(path, None).await.map(Some),
         None => Ok(None),
     };
-    let (kernel, initrd) = (open(&kernel).await?, open(&initrd).await?);
-    let (disk, root) = (open_disk(&disk).await?, open_disk(&root).await?);
+    let (kernel, initrd) = (open(kernel).await?, open(initrd).await?);
+    let disk = match download {
+        Some(download) => Some(Source::open_disk(download.path(), Some(download.name())).await?),
+        None => open_disk(disk).await?,
+    };
+    let root = open_disk(root).await?;
+
     node.ask(async |client| {
-        if let Some(base) = &base {
+        if let Some(base) = base {
             ensure_comparable(&client.image(base).await?)?;
         }
         let send = async |source: Option<Source>| -> anyhow::Result<Option<BlobHash>> {
@@ -108,10 +165,11 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
             (Some(disk), _) => ImageSource::Disk { disk },
             (None, Some(kernel)) => {
                 let (initrd, root) = (send(initrd).await?, send(root).await?);
-                ImageSource::Kernel { kernel, initrd, root, cmdline: cmdline.unwrap_or_default() }
+                ImageSource::Kernel { kernel, initrd, root, cmdline: cmdline.clone().unwrap_or_default() }
             }
             (None, None) => bail!(Failure::usage("name a disk or a kernel to import")),
         };
+
         let line = StatusLine::start();
         line.set(&format!("the node is checking image {name}"));
         let image = client.add_image(&AddImage { name, source }).await?;
@@ -125,44 +183,50 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
             Err(_) => None,
         };
         drop(line);
-        download.into_iter().for_each(download::Download::remove);
+
         output.show(&Imported { image, compared }, imported_text, |imported| name_of(&imported.image))
     })
     .await
 }
 
-/// Downloads the image that the library has under this name, and imports it.
-pub(in crate::cli) async fn import_named(client: &Client, name: &ImageName) -> anyhow::Result<()> {
-    let Some(remote) = library::locate(name.as_str(), None).await? else {
-        let next_step =
-            "`blixard image list` shows the images of the cluster, `blixard image search` those to download";
-        bail!(Failure::new(Exit::NotFound, format!("there is no image named {name}")).next_step(next_step));
+/// Downloads the image of an entry of the library, and imports it.
+pub(in crate::cli) async fn import_entry(client: &Client, name: &ImageName, entry: &Entry) -> anyhow::Result<()> {
+    let import = async |download: &Download| {
+        add_disk(client, name, Source::open_disk(download.path(), Some(download.name())).await?).await
     };
-    let download = download::fetch(&remote).await?;
-    import_file(client, name, download.path()).await?;
-    download.remove();
-    Ok(())
+    with_download(&library::remote(name, entry).await?, import).await
 }
 
 /// Imports a disk. The same content under the same name is no error.
 pub(in crate::cli) async fn import_file(client: &Client, name: &ImageName, file: &Path) -> anyhow::Result<()> {
-    let disk = upload(client, Source::open_disk(file).await?).await?.hash;
+    add_disk(client, name, Source::open_disk(file, None).await?).await
+}
+
+async fn add_disk(client: &Client, name: &ImageName, source: Source) -> anyhow::Result<()> {
+    let disk = upload(client, source).await?.hash;
     client.add_image(&AddImage { name: name.clone(), source: ImageSource::Disk { disk } }).await?;
     Ok(())
 }
 
-/// Returns the name for an image from this path or URL: that of the file, without the endings of formats.
-pub(in crate::cli) fn name_after(source: &str) -> anyhow::Result<ImageName> {
-    let file = source.split(['?', '#']).next().unwrap_or(source).rsplit('/').next().unwrap_or(source).to_lowercase();
-    let mut stem = file.as_str();
+/// Returns the name for an image from this path.
+pub(in crate::cli) fn name_after(path: &str) -> anyhow::Result<ImageName> {
+    // wget keeps the query of a URL in the name of the file.
+    name_of_file(path.split(['?', '#']).next().unwrap_or(path).rsplit('/').next().unwrap_or(path))
+}
+
+/// Returns the name of a file without the endings of formats.
+fn name_of_file(file: &str) -> anyhow::Result<ImageName> {
+    let lower_case = file.to_lowercase();
+    let mut stem = lower_case.as_str();
     while let Some((rest, _)) =
         stem.rsplit_once('.').filter(|(_, ending)| ENDINGS.split(' ').any(|known| known == *ending))
     {
         stem = rest;
     }
+
     let name = stem.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
     let unusable =
-        |_| Failure::usage(format!("{source} gives no name for the image")).next_step("give one with --name");
+        |_| Failure::usage(format!("{file:?} gives no name for the image")).next_step("give one with --name");
     Ok(name.parse().map_err(unusable)?)
 }
 

@@ -2,95 +2,184 @@
 //! `images.toml` includes, and that file itself. Later entries replace earlier ones.
 
 use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use blixard_core::ImageName;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::super::context::file::ContextFile;
-use super::super::output::{Output, Table};
-use super::download;
+use super::super::output::{self, Output, Table};
+use super::address::{self, Address};
+use super::download::{self, Hashes, Remote};
+use super::http;
+use super::list_file::{self, Entry, List, Located};
 use crate::failure::Failure;
 
 const BUILT_IN: &str = include_str!("images.toml");
+const BUILT_IN_ORIGIN: &str = "the built-in list";
 /// Name of the user's list, beside the file of contexts.
 const FILE_NAME: &str = "images.toml";
 
-/// Image that can be downloaded.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Remote {
-    #[serde(default)]
-    description: String,
-    pub(super) url: String,
-    /// Hash of the file, or URL of a list of hashes.
-    pub(super) checksum: Option<String>,
+/// Source of the included lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Includes {
+    /// Their servers, and the last copy only if that fails.
+    Current,
+    /// The last copy, and the server only if there is none.
+    Cached,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct List {
-    /// URLs of further lists. Only the user's own list may have them.
-    include: Vec<String>,
-    images: BTreeMap<ImageName, Remote>,
+fn built_in() -> BTreeMap<ImageName, Entry> {
+    list_file::parse(BUILT_IN, BUILT_IN_ORIGIN).expect("a test parses the built-in list").images
 }
 
-#[derive(Debug, Serialize)]
-struct Entry {
-    name: ImageName,
-    #[serde(flatten)]
-    remote: Remote,
+fn own_path() -> Option<PathBuf> {
+    ContextFile::locate().map(|file| file.path().with_file_name(FILE_NAME))
 }
 
-fn parse(content: &[u8], origin: &str) -> anyhow::Result<List> {
-    let list =
-        toml::from_str(&blixard_node::decode_text(content).ok_or(Failure::usage(format!("{origin} is not text")))?);
-    Ok(list.map_err(|error| Failure::usage(format!("{origin}: {}", error.message())))?)
-}
-
-async fn load() -> anyhow::Result<BTreeMap<ImageName, Remote>> {
-    let mut images = parse(BUILT_IN.as_bytes(), "the built-in list")?.images;
-    let Some(path) = ContextFile::locate().map(|file| file.path().with_file_name(FILE_NAME)) else { return Ok(images) };
-    let own = match std::fs::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(images),
-        content => parse(&content.with_context(|| format!("read {}", path.display()))?, &path.display().to_string())?,
+fn own_list() -> anyhow::Result<List> {
+    let Some(path) = own_path() else { return Ok(List::default()) };
+    let origin = path.display().to_string();
+    let content = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(List::default()),
+        content => content.with_context(|| format!("read {origin}"))?,
     };
-    for url in &own.include {
-        let content =
-            download::small(url).await.with_context(|| format!("read a list that {} includes", path.display()))?;
-        images.extend(parse(&content, url)?.images);
+    let text = blixard_node::decode_text(&content).ok_or(Failure::usage(format!("{origin} is not text")))?;
+    Ok(list_file::parse(&text, &origin)?)
+}
+
+async fn load(includes: Includes) -> anyhow::Result<BTreeMap<ImageName, Entry>> {
+    let (mut images, own) = (built_in(), own_list()?);
+    for include in &own.include {
+        match included(include, includes).await {
+            Ok(list) => images.extend(list.images),
+            Err(error) => warn(&format!("{}: the included list is left out", include.place), &error),
+        }
     }
     images.extend(own.images);
     Ok(images)
 }
 
-/// Returns the download for a URL or for a name of the library, and none for any other text.
-pub(super) async fn locate(source: &str, checksum: Option<&str>) -> anyhow::Result<Option<Remote>> {
-    let remote = match source.parse::<ImageName>() {
-        _ if download::is_url(source) => {
-            Some(Remote { description: String::new(), url: source.to_owned(), checksum: None })
-        }
-        Ok(name) => load().await?.remove(&name),
-        Err(_) => None,
+async fn included(include: &Located, includes: Includes) -> anyhow::Result<List> {
+    let address = Address::parse(&include.value)?;
+    let (origin, copy) = (address.to_string(), download::cache_path("lists", &address).ok());
+    let cached = copy.as_ref().and_then(|copy| list_file::parse(&std::fs::read_to_string(copy).ok()?, &origin).ok());
+
+    let current = async {
+        let text = http::optional_text(&address, false).await?;
+        let list = list_file::parse(&text, &origin)?;
+        // Without a copy, the list is only downloaded more often.
+        let _ = copy.as_ref().map(|copy| write_privately(copy, &text));
+        anyhow::Ok(list)
     };
-    Ok(remote.map(|remote| Remote { checksum: checksum.map(str::to_owned).or(remote.checksum), ..remote }))
+    match cached {
+        None => current.await,
+        Some(cached) if includes == Includes::Cached => Ok(cached),
+        Some(cached) => Ok(current.await.unwrap_or_else(|error| {
+            warn(&format!("{}: the last copy of the included list is used", include.place), &error);
+            cached
+        })),
+    }
+}
+
+/// Replaces a file by one that only the user can read, because the URLs in a list may have passwords.
+fn write_privately(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    file.write_all(text.as_bytes())?;
+    file.persist(path)?;
+    Ok(())
+}
+
+fn warn(consequence: &str, error: &anyhow::Error) {
+    output::note(&output::clean(&format!("warning: {consequence}: {error:#}")));
+}
+
+/// Returns the entry of an image that is to be downloaded.
+pub(in crate::cli) async fn find(name: &ImageName) -> anyhow::Result<Option<Entry>> {
+    Ok(load(Includes::Current).await?.remove(name))
+}
+
+/// Returns the entry with the name of an image that the cluster has. A broken list must not keep its VMs from being
+/// created, so it causes only a warning.
+pub(in crate::cli) async fn find_imported(name: &ImageName) -> Option<Entry> {
+    let images =
+        load(Includes::Cached).await.inspect_err(|error| warn("only the built-in list of images is used", error));
+    images.unwrap_or_else(|_| built_in()).remove(name)
+}
+
+/// Returns the download of an entry.
+pub(super) async fn remote(name: &ImageName, entry: &Entry) -> anyhow::Result<Remote> {
+    let own = own_path().map_or_else(|| FILE_NAME.to_owned(), |path| path.display().to_string());
+    let if_missing = match entry.url.place.starts_with(&own) {
+        true => format!("the image has moved: correct its entry in {}", entry.url.place),
+        false => format!("the image has moved: put its new `url` and `checksum` under [images.\"{name}\"] in {own}"),
+    };
+
+    if let Some(publisher) = entry.follow {
+        let current = async {
+            let release = publisher.current().await?;
+            anyhow::Ok((Address::parse(&release.url)?, Hashes::parse(&release.checksum)?))
+        };
+        match current.await {
+            Ok((address, hashes)) => {
+                output::note(&output::clean(&format!("the current release of {name} is {}", address.file_name())));
+                return Ok(Remote { address, checksum: Some(hashes), if_missing });
+            }
+            Err(error) => {
+                warn(&format!("the current release of {name} is unknown, so an older one may be used"), &error)
+            }
+        }
+    }
+
+    let address = Address::parse(&entry.url.value).with_context(|| entry.url.place.clone())?;
+    let hashes = |checksum: &Located| Hashes::parse(&checksum.value).with_context(|| checksum.place.clone());
+    Ok(Remote { address, checksum: entry.checksum.as_ref().map(hashes).transpose()?, if_missing })
+}
+
+/// Entry as `blixard image search` shows it, without the secrets of its URLs.
+#[derive(Debug, Serialize)]
+struct Found {
+    name: ImageName,
+    description: String,
+    url: String,
+    checksum: Option<String>,
+    memory_mib: Option<u64>,
+    disk_mib: Option<u64>,
+    cloud_init: bool,
+}
+
+impl Found {
+    fn new((name, entry): (ImageName, Entry)) -> Self {
+        let shown = |Located { value, .. }| match Address::parse(&value) {
+            Ok(address) => address.to_string(),
+            Err(_) if value.contains("://") => address::without_secrets(&value),
+            Err(_) => value,
+        };
+        let Entry { description, url, checksum, memory_mib, disk_mib, has_cloud_init: cloud_init, .. } = entry;
+        Self { name, description, url: shown(url), checksum: checksum.map(shown), memory_mib, disk_mib, cloud_init }
+    }
 }
 
 /// Runs `blixard image search`.
 pub(super) async fn search(word: Option<&str>, output: Output) -> anyhow::Result<()> {
     let word = word.unwrap_or_default().to_lowercase();
-    let matches = |entry: &Entry| format!("{} {}", entry.name, entry.remote.description).to_lowercase().contains(&word);
-    let entries: Vec<Entry> =
-        load().await?.into_iter().map(|(name, remote)| Entry { name, remote }).filter(matches).collect();
-    let text = |entries: &Vec<Entry>| {
-        let mut table = Table::new(&["NAME", "PUBLISHER", "DESCRIPTION"]);
-        for Entry { name, remote } in entries {
-            let url = reqwest::Url::parse(&remote.url).ok();
-            table.row([name, &url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default(), &remote.description]);
+    let matches = |found: &Found| format!("{} {}", found.name, found.description).to_lowercase().contains(&word);
+    let found: Vec<Found> = load(Includes::Current).await?.into_iter().map(Found::new).filter(matches).collect();
+
+    let text = |found: &Vec<Found>| {
+        let mut table = Table::new(&["NAME", "PUBLISHER", "MEMORY", "DISK", "DESCRIPTION"]);
+        for Found { name, description, url, memory_mib, disk_mib, .. } in found {
+            let url = reqwest::Url::parse(url).ok();
+            let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default();
+            let [memory, disk] =
+                [memory_mib, disk_mib].map(|mib| mib.map_or_else(|| "-".to_owned(), output::mebibytes));
+            table.row([name, &host, &memory, &disk, description]);
         }
         table.render()
     };
-    output.show(&entries, text, |entries| entries.iter().map(|entry| entry.name.clone()).collect())
+    output.show(&found, text, |found| found.iter().map(|found| found.name.clone()).collect())
 }
 
 #[cfg(test)]
@@ -99,11 +188,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_built_in_image_is_verified_over_https() {
-        let images = parse(BUILT_IN.as_bytes(), "").unwrap().images;
+    fn every_built_in_image_is_verified_over_https_and_has_sizes() {
+        let images = built_in();
         assert!(images.contains_key(&"debian".parse().unwrap()));
-        for (name, remote) in images {
-            assert!(remote.url.starts_with("https://") && remote.checksum.unwrap().starts_with("https://"), "{name}");
+        for (name, entry) in images {
+            assert!(entry.url.value.starts_with("https://") && entry.checksum.unwrap().value.starts_with("https://"));
+            assert!(entry.memory_mib >= Some(512) && entry.disk_mib >= Some(4096), "{name}");
         }
     }
 }

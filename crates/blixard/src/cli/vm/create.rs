@@ -1,18 +1,36 @@
 //! `blixard vm create`: builds the requests from flags and files.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
-use blixard_api::{Client, CreateVm, VmView};
-use blixard_core::{ConfigSource, ImageName, NodeId, PublishedPort, RestartPolicy, Seed, Strategy, VmChange, VmName};
+use blixard_api::{Client, CreateVm, ImageView, VmView};
+use blixard_core::{
+    ConfigSource, DiskFormat, DiskPart, ImageName, Manifest, NodeId, PublishedPort, RestartPolicy, Seed, Strategy,
+    VmChange, VmName,
+};
 use blixard_hypervisor::VCPUS_MAX;
 use clap::{Args, ValueEnum};
+use tokio::io::AsyncReadExt;
+use tokio_util::io::StreamReader;
 
+use super::super::image::{self, library};
 use super::super::output::{self, Output};
 use super::super::values::{self, Label};
 use super::set::Properties;
 use super::{Waiting, ssh_keys, user_data};
 use crate::failure::Failure;
+
+/// Memory of a VM whose image has no other need.
+const MEMORY_MIB: u64 = 512;
+/// Memory of a VM that boots a CD. Installers and live systems unpack themselves into it.
+const CD_MEMORY_MIB: u64 = 2048;
+/// Size below which a hybrid CD is a tool such as a memory test, and no installer.
+const INSTALLER_BYTES_MIN: u64 = 32 << 20;
+const CD_SIGNATURE: &[u8] = b"CD001";
+const CD_SIGNATURE_AT: usize = 32_769;
+/// Longest wait for the first bytes of an image.
+const PEEK_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Strategy for choosing among suitable nodes.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -56,10 +74,12 @@ pub(super) struct Settings {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPUS_MAX)))]
     #[arg(help = format!("Set the number of virtual processors: 1 to {VCPUS_MAX}"))]
     vcpus: u32,
-    /// Set the memory size, as in 256M or 4G.
-    #[arg(long, value_name = "SIZE", default_value = "512M", value_parser = values::mebibytes)]
-    memory: u64,
-    /// Set the disk size, as in 10G. Default: the size of the image's disk.
+    /// Set the memory size, as in 256M or 4G. Default: the size that `blixard image search` lists for the image, else
+    /// 512M; at least 2G for a CD.
+    #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
+    memory: Option<u64>,
+    /// Set the disk size, as in 10G. Default: the size that `blixard image search` lists for the image, else that of the
+    /// image's disk.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
     /// Run the vm on this node only.
@@ -137,18 +157,31 @@ impl NewVm {
 
 impl Create {
     /// Returns the ISO file to import, if `--cdrom` names one.
-    pub(super) fn cd_file(&self) -> Option<&Path> {
+    fn cd_file(&self) -> Option<&Path> {
         self.cdrom.as_deref().map(Path::new).filter(|path| path.is_file())
+    }
+
+    /// Imports the file of `--cdrom`, and completes the requests with the sizes that the image needs.
+    pub(super) async fn prepare(&self, client: &Client, vms: &mut [NewVm]) -> anyhow::Result<()> {
+        let name = &vms[0].request.image;
+        if let Some(file) = self.cd_file() {
+            image::import_file(client, name, file).await?;
+        }
+
+        let is_unsized = self.settings.memory.is_none() || self.settings.disk.is_none();
+        let entry = if is_unsized { library::find_imported(name).await } else { None };
+        self.settings.size(client, vms, entry.as_ref()).await
     }
 
     /// Builds the requests for each vm.
     pub(super) fn vms(&self) -> anyhow::Result<Vec<NewVm>> {
         let image = match (&self.image, self.cd_file(), self.cdrom.as_deref().unwrap_or_default()) {
             (Some(image), ..) => image.clone(),
-            (None, Some(file), _) => crate::cli::image::name_after(&file.to_string_lossy())?,
-            (None, None, name) => {
-                name.parse().map_err(|_| Failure::usage(format!("--cdrom: {name} is neither a file nor an image")))?
-            }
+            (None, Some(file), _) => image::name_after(&file.to_string_lossy())?,
+            (None, None, name) => name.parse().map_err(|_| {
+                let failure = format!("--cdrom: {} is neither a file nor an image", image::without_secrets(name));
+                Failure::usage(failure).next_step("`blixard image import` downloads an ISO from a URL")
+            })?,
         };
         let mut vm = self.settings.vm(self.name.clone(), image)?;
         vm.request.start = !self.no_start;
@@ -185,7 +218,7 @@ impl Settings {
             name,
             image,
             vcpus: self.vcpus,
-            memory_mib: self.memory,
+            memory_mib: self.memory.unwrap_or(MEMORY_MIB),
             disk_mib: self.disk,
             publish: self.publish.clone(),
             seed: Seed { user_data, ssh_keys },
@@ -203,4 +236,51 @@ impl Settings {
         };
         Ok(NewVm { request, change })
     }
+
+    /// Gives VMs of one image the memory and disk that its system needs, unless flags have set them.
+    pub(super) async fn size(
+        &self,
+        client: &Client,
+        vms: &mut [NewVm],
+        entry: Option<&image::Entry>,
+    ) -> anyhow::Result<()> {
+        let is_set = self.memory.is_some() && (self.disk.is_some() || entry.is_none());
+        let Some(first) = vms.first().filter(|_| !is_set) else { return Ok(()) };
+        let image = client.image(&first.request.image).await?;
+        // The library has only bootable disks, so a kernel has the name of an entry by chance.
+        let Manifest::Disk(disk) = &image.manifest else { return Ok(()) };
+
+        let (listed_memory_mib, listed_disk_mib) =
+            entry.map_or((None, None), |entry| (entry.memory_mib, entry.disk_mib));
+        let memory_mib = match self.memory {
+            Some(mib) => mib,
+            // An installer may have been imported under the name of a cloud image, which needs less.
+            None if first.change.cdrom == Some(true) || is_cd(client, &image, disk).await => {
+                listed_memory_mib.unwrap_or(0).max(CD_MEMORY_MIB)
+            }
+            None => listed_memory_mib.unwrap_or(MEMORY_MIB),
+        };
+        let disk_mib = self.disk.or(listed_disk_mib.map(|mib| mib.max(disk.virtual_bytes.div_ceil(1 << 20))));
+
+        for vm in vms {
+            (vm.request.memory_mib, vm.request.disk_mib) = (memory_mib, disk_mib);
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if an image is a CD. A hybrid one boots as a disk, so only its content tells.
+async fn is_cd(client: &Client, image: &ImageView, disk: &DiskPart) -> bool {
+    if image.boot_mode.cdrom || disk.format != DiskFormat::Raw || disk.virtual_bytes < INSTALLER_BYTES_MIN {
+        return image.boot_mode.cdrom;
+    }
+
+    let signature = async {
+        let content = client.export_image(&image.name, "disk").await.ok()?;
+        let mut head = vec![0; CD_SIGNATURE_AT + CD_SIGNATURE.len()];
+        std::pin::pin!(StreamReader::new(content)).read_exact(&mut head).await.ok()?;
+        Some(head.ends_with(CD_SIGNATURE))
+    };
+    // A VM can be created while no holder of its image is reachable.
+    tokio::time::timeout(PEEK_TIME_MAX, signature).await == Ok(Some(true))
 }

@@ -35,11 +35,9 @@ use wait::{Goal, Limit, Wait};
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Create(create) => {
-            let vms = create.vms()?;
+            let mut vms = create.vms()?;
             node.ask(async |client| {
-                if let Some(file) = create.cd_file() {
-                    super::image::import_file(client, &vms[0].request.image, file).await?;
-                }
+                create.prepare(client, &mut vms).await?;
                 let wait = async |view| outcome(client, view, create.waiting.limit(), create.output).await;
                 change_all(&vms, async |vm| vm.create(client).await, wait).await
             })

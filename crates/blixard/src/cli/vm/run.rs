@@ -7,7 +7,8 @@ use blixard_core::{ImageName, VmName};
 use clap::Args;
 
 use super::super::connect::NodeAddress;
-use super::super::{image, output};
+use super::super::image::{self, library};
+use super::super::output;
 use super::create::Settings;
 use super::ssh::{Destination, Patience};
 use super::wait::{Goal, Limit, Wait};
@@ -37,6 +38,35 @@ pub(in crate::cli) struct Run {
     command: Vec<String>,
 }
 
+/// Downloads the image unless the cluster has it, and returns its entry in the library. Refuses one without a login.
+async fn provide_image(client: &Client, name: &ImageName) -> anyhow::Result<Option<image::Entry>> {
+    let is_imported = match client.image(name).await {
+        Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => false,
+        found => found.map(|_| true)?,
+    };
+    let entry = if is_imported { library::find_imported(name).await } else { library::find(name).await? };
+
+    match &entry {
+        Some(entry) if !entry.has_cloud_init => {
+            let reason = format!("{name} has no cloud-init, so it cannot take the login that `blixard run` needs");
+            let import = if is_imported { String::new() } else { format!("`blixard image import {name}`, ") };
+            let next_step =
+                format!("use {import}`blixard vm create NAME --image {name}` and `blixard vm console NAME`");
+            return Err(Failure::usage(reason).next_step(next_step).into());
+        }
+        _ if is_imported => {}
+        Some(entry) => image::import_entry(client, name, entry).await?,
+        None => {
+            let next_step =
+                "`blixard image list` shows the images of the cluster, `blixard image search` those to download";
+            return Err(Failure::new(Exit::NotFound, format!("there is no image named {name}"))
+                .next_step(next_step)
+                .into());
+        }
+    }
+    Ok(entry)
+}
+
 /// Runs the command. Returns only on failure.
 pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<()> {
     let stem: String = run.image.as_str().chars().take(STEM_CHARS_MAX).collect();
@@ -47,12 +77,9 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
     };
     let mut vm = run.settings.vm(run.name.clone().map_or_else(|| numbered(1), Ok)?, run.image.clone())?;
     let start = async |client: &Client| {
-        match client.image(&run.image).await {
-            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
-                image::import_named(client, &run.image).await?
-            }
-            found => drop(found?),
-        }
+        let entry = provide_image(client, &run.image).await?;
+        run.settings.size(client, std::slice::from_mut(&mut vm), entry.as_ref()).await?;
+
         let mut number = 1;
         let view = loop {
             let error = match vm.create(client).await {

@@ -1,0 +1,224 @@
+//! Lists and reads the files of a tar or zip archive. Each file that is read is checked against its recorded length, and
+//! against the manifest of an appliance. Names in archives never become paths.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read, Seek};
+
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use sha2::{Digest, Sha256, Sha512};
+
+use super::kind::{Role, read_head};
+use super::qcow2::Flaw;
+use super::scratch::damaged;
+
+/// Most files in an archive. One with more is a file system and no appliance.
+const ENTRIES_MAX: usize = 10_000;
+/// Most bytes that are read of a manifest or a descriptor.
+const TEXT_BYTES_MAX: u64 = 4 << 20;
+
+/// Regular file in an archive.
+#[derive(Debug, Clone)]
+pub(super) struct Entry {
+    index: usize,
+    pub(super) name: String,
+    pub(super) bytes: u64,
+    pub(super) role: Role,
+}
+
+impl Entry {
+    fn new(index: usize, name: &[u8], bytes: u64, content: &mut impl Read) -> Result<Self, Flaw> {
+        let name = String::from_utf8_lossy(name).trim_start_matches("./").to_owned();
+        let role = Role::of(&name, &read_head(content).map_err(damaged)?);
+        Ok(Self { index, name, bytes, role })
+    }
+
+    /// Returns the name in the archive of a file that this one refers to.
+    pub(super) fn sibling(&self, name: &str) -> String {
+        let folder = self.name.rfind('/').map_or("", |slash| &self.name[..=slash]);
+        format!("{folder}{}", name.trim_start_matches("./"))
+    }
+
+    pub(super) fn has_ending(&self, ending: &str) -> bool {
+        self.name.rsplit_once('.').is_some_and(|(_, own)| own.eq_ignore_ascii_case(ending))
+    }
+}
+
+enum Container {
+    Tar(File),
+    Zip(zip::ZipArchive<File>),
+}
+
+/// Open archive.
+pub(super) struct Archive {
+    container: Container,
+    entries: Vec<Entry>,
+    /// Hashes from the manifest of an appliance, by the name of the file.
+    hashes: HashMap<String, Vec<u8>>,
+}
+
+impl Archive {
+    pub(super) fn tar(file: File) -> Result<Self, Flaw> {
+        let (file_bytes, mut entries) = (file.metadata()?.len(), Vec::new());
+        let mut archive = tar::Archive::new(&file);
+        for (index, entry) in archive.entries_with_seek()?.enumerate() {
+            let mut entry = entry.map_err(damaged)?;
+            let (name, kind) = (entry.path_bytes().into_owned(), entry.header().entry_type());
+            if !kind.is_file() && !kind.is_gnu_sparse() && !kind.is_contiguous() {
+                continue;
+            }
+
+            // The reader seeks over files, and takes the end of the input for the end of the archive.
+            let stored_bytes = if kind.is_gnu_sparse() { entry.header().entry_size()? } else { entry.size() };
+            if entry.raw_file_position().saturating_add(stored_bytes) > file_bytes {
+                return Err(damaged(format!("it ends within {:?}", String::from_utf8_lossy(&name))));
+            }
+
+            // The reader would return such a file without its holes.
+            let mut extensions = entry.pax_extensions().map_err(damaged)?.into_iter().flatten().flatten();
+            if extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")) {
+                return Err(Flaw::Refused("it has a sparse file in the PAX format; unpack it first".into()));
+            }
+            add(&mut entries, Entry::new(index, &name, entry.size(), &mut entry)?)?;
+        }
+        Self::new(Container::Tar(file), entries)
+    }
+
+    pub(super) fn zip(file: File) -> Result<Self, Flaw> {
+        let (mut archive, mut entries) = (zip::ZipArchive::new(file).map_err(damaged)?, Vec::new());
+        for index in 0..archive.len() {
+            let mut entry =
+                archive.by_index(index).map_err(|error| Flaw::Refused(format!("{error}; unpack it first")))?;
+            if entry.is_file() {
+                let (name, bytes) = (entry.name_raw().to_owned(), entry.size());
+                add(&mut entries, Entry::new(index, &name, bytes, &mut entry)?)?;
+            }
+        }
+        Self::new(Container::Zip(archive), entries)
+    }
+
+    fn new(container: Container, entries: Vec<Entry>) -> Result<Self, Flaw> {
+        let mut archive = Self { container, entries, hashes: HashMap::new() };
+        if let Some(manifest) = archive.entries.iter().find(|entry| entry.has_ending("mf")).cloned() {
+            let text = archive.text(&manifest)?;
+            let hashes = text.lines().filter_map(manifest_line);
+            archive.hashes = hashes.map(|(name, hash)| (manifest.sibling(name), hash)).collect();
+        }
+        Ok(archive)
+    }
+
+    pub(super) fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// Returns the content of a small file.
+    pub(super) fn text(&mut self, entry: &Entry) -> Result<String, Flaw> {
+        let mut text = Vec::new();
+        self.open(entry, |content| content.take(TEXT_BYTES_MAX).read_to_end(&mut text).map_err(damaged))?;
+        Ok(String::from_utf8_lossy(&text).trim_start_matches('\u{feff}').to_owned())
+    }
+
+    /// Passes the content of a file to `consume`. Fails afterwards if the content was incomplete or damaged.
+    pub(super) fn read<T>(
+        &mut self,
+        entry: &Entry,
+        consume: impl FnOnce(&mut dyn Read) -> Result<T, Flaw>,
+    ) -> Result<T, Flaw> {
+        let expected = self.hashes.get(&entry.name).cloned();
+        self.open(entry, |content| {
+            let mut measured = Measured { content, bytes: 0, hasher: expected.as_deref().and_then(Hasher::like) };
+            let consumed = consume(&mut measured)?;
+            io::copy(&mut measured, &mut io::sink()).map_err(damaged)?;
+
+            if measured.bytes != entry.bytes {
+                return Err(damaged(format!("{:?} should have {} bytes", entry.name, entry.bytes)));
+            }
+            match measured.hasher.map(Hasher::finish).zip(expected) {
+                Some((found, expected)) if found != expected => Err(damaged(format!(
+                    "{:?} has the hash {}, and the manifest lists {}",
+                    entry.name,
+                    HEXLOWER.encode(&found),
+                    HEXLOWER.encode(&expected)
+                ))),
+                _ => Ok(consumed),
+            }
+        })
+    }
+
+    fn open<T>(&mut self, entry: &Entry, consume: impl FnOnce(&mut dyn Read) -> Result<T, Flaw>) -> Result<T, Flaw> {
+        match &mut self.container {
+            Container::Zip(archive) => consume(&mut archive.by_index(entry.index).map_err(damaged)?),
+            Container::Tar(file) => {
+                file.rewind()?;
+                let mut archive = tar::Archive::new(&*file);
+                let found = archive.entries_with_seek()?.nth(entry.index).ok_or_else(|| damaged("it has changed"))?;
+                consume(&mut found.map_err(damaged)?)
+            }
+        }
+    }
+}
+
+/// Adds an entry, unless it has the attributes that macOS stores beside a file, under a similar name.
+fn add(entries: &mut Vec<Entry>, entry: Entry) -> Result<(), Flaw> {
+    if entries.len() >= ENTRIES_MAX {
+        return Err(Flaw::Refused(format!("it has more than {ENTRIES_MAX} files; unpack it, and import the disk")));
+    }
+    if !entry.name.rsplit('/').next().is_some_and(|file| file.starts_with("._")) {
+        entries.push(entry);
+    }
+    Ok(())
+}
+
+/// Parses a line such as `SHA256(disk.vmdk)= HASH`.
+fn manifest_line(line: &str) -> Option<(&str, Vec<u8>)> {
+    let (_algorithm, rest) = line.split_once('(')?;
+    let (name, hash) = rest.rsplit_once(')')?;
+    Some((name, HEXLOWER_PERMISSIVE.decode(hash.trim().strip_prefix('=')?.trim().as_bytes()).ok()?))
+}
+
+enum Hasher {
+    Sha1(sha1_smol::Sha1),
+    Sha256(Sha256),
+    Sha512(Sha512),
+}
+
+impl Hasher {
+    /// Returns the algorithm whose hashes have the same length.
+    fn like(hash: &[u8]) -> Option<Self> {
+        match hash.len() {
+            20 => Some(Self::Sha1(sha1_smol::Sha1::new())),
+            32 => Some(Self::Sha256(Sha256::new())),
+            64 => Some(Self::Sha512(Sha512::new())),
+            _ => None,
+        }
+    }
+
+    fn finish(self) -> Vec<u8> {
+        match self {
+            Self::Sha1(hasher) => hasher.digest().bytes().to_vec(),
+            Self::Sha256(hasher) => hasher.finalize().to_vec(),
+            Self::Sha512(hasher) => hasher.finalize().to_vec(),
+        }
+    }
+}
+
+/// Reader that counts and hashes its content.
+struct Measured<'a> {
+    content: &'a mut dyn Read,
+    bytes: u64,
+    hasher: Option<Hasher>,
+}
+
+impl Read for Measured<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let got = self.content.read(buffer)?;
+        self.bytes += got as u64;
+        match &mut self.hasher {
+            Some(Hasher::Sha1(hasher)) => hasher.update(&buffer[..got]),
+            Some(Hasher::Sha256(hasher)) => hasher.update(&buffer[..got]),
+            Some(Hasher::Sha512(hasher)) => hasher.update(&buffer[..got]),
+            None => {}
+        }
+        Ok(got)
+    }
+}
