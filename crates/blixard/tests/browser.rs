@@ -63,7 +63,7 @@ fn cluster(env: &TestEnv) -> [Node; 3] {
     let first = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let [second, third] = ["2", "3"].map(|id| env.join(&first, id));
     run(env, &first, &format!("image import --name debian {}", env.disk("d.raw", 0)));
-    run(env, &first, "vm create web --image debian --node 2 --label team=shop");
+    run(env, &first, "vm create web --image debian --memory 512M --disk 3M --node 2 --label team=shop");
     [first, second, third]
 }
 

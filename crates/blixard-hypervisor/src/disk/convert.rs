@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::extents;
 use super::kind::{Kind, SECTOR_BYTES, VHD_MARK};
 use super::qcow2::Flaw;
 use super::scratch::{Scratch, damaged};
 use crate::process::Converter;
+use crate::spec::DISK_BYTES_MAX;
 
 /// Time between two checks of the progress.
 const POLL: Duration = Duration::from_millis(20);
 /// Least size of the holes for which a raw disk is converted. Fewer zeros are sent in a second or two.
 const HOLES_BYTES_MIN: u64 = 128 << 20;
-const STEP: &str = "converting to qcow2";
+const CONVERTING: &str = "converting to qcow2";
 /// Offset of the last byte of a VHD's type, and its values.
 const VHD_TYPE_AT: usize = 63;
 const VHD_FIXED: u8 = 2;
@@ -72,26 +74,60 @@ pub(super) fn needs_other_files() -> Flaw {
 }
 
 /// Converts a disk that `qemu-img` reads with these options.
-pub(super) fn to_qcow2(mut disk: File, mut options: Value, scratch: &Scratch) -> Result<File, Flaw> {
-    if Converter::changes_user() && disk.metadata()?.mode() & 0o004 == 0 {
-        // The tool opens its input again, and its user may not read this file.
-        disk = scratch.copy("copying", disk)?;
+pub(super) fn to_qcow2(disk: File, options: Value, scratch: &Scratch) -> Result<File, Flaw> {
+    let is_vmdk = options["driver"] == "vmdk";
+    if is_vmdk {
+        extents::check_grains(&disk)?;
     }
-    options["file"] = json!({ "driver": "file", "filename": "/proc/self/fd/0" });
-    let source = format!("json:{options}");
-    let run = |arguments: &[&str]| {
+
+    let input = Input::new(disk, options, scratch)?;
+    if is_vmdk {
+        // The conversion would read missing grains as zeros.
+        input.run(CONVERTING, &["check", &input.source], scratch)?;
+    }
+    input.run(CONVERTING, &["convert", "-q", "-O", "qcow2", &input.source, "/proc/self/fd/1"], scratch)
+}
+
+/// Decompresses all clusters of a checked qcow2 image, if the tool is installed. Damage that `qemu-img check` misses
+/// would otherwise show as read errors in a guest.
+pub(super) fn read_clusters(disk: &File, scratch: &Scratch) -> Result<(), Flaw> {
+    if super::search_path("qemu-img".as_ref()).is_none() {
+        return Ok(());
+    }
+
+    let input = Input::new(disk.try_clone()?, json!({ "driver": "qcow2", "backing": null }), scratch)?;
+    let nowhere = format!("driver=null-co,size={DISK_BYTES_MAX}");
+    let arguments = ["convert", "-q", "-n", "-W", "--target-is-zero", &input.source, "--target-image-opts", &nowhere];
+    input.run("checking", &arguments, scratch).map(drop)
+}
+
+/// Disk that `qemu-img` gets as its standard input.
+struct Input {
+    disk: File,
+    /// Name of the disk in the tool's arguments.
+    source: String,
+}
+
+impl Input {
+    fn new(mut disk: File, mut options: Value, scratch: &Scratch) -> Result<Self, Flaw> {
+        if Converter::changes_user() && disk.metadata()?.mode() & 0o004 == 0 {
+            // The tool opens its input again, and its user may not read this file.
+            disk = scratch.copy("copying", disk)?;
+        }
+        options["file"] = json!({ "driver": "file", "filename": "/proc/self/fd/0" });
+        Ok(Self { disk, source: format!("json:{options}") })
+    }
+
+    /// Runs the tool, and returns its standard output.
+    fn run(&self, step: &str, arguments: &[&str], scratch: &Scratch) -> Result<File, Flaw> {
         let output = scratch.file()?;
-        let mut tool = Converter::start("qemu-img", arguments, disk.try_clone()?, output.try_clone()?.into())?;
+        let mut tool = Converter::start("qemu-img", arguments, self.disk.try_clone()?, output.try_clone()?.into())?;
         while tool.is_running()? {
-            scratch.advance(STEP, output.metadata()?.len())?;
+            scratch.advance(step, output.metadata()?.len())?;
             std::thread::sleep(POLL);
         }
-        tool.finish()?.map_err(|reason| damaged(reason.replace(&source, "the disk")))?;
+
+        tool.finish()?.map_err(|reason| damaged(reason.replace(&self.source, "the disk")))?;
         Ok(output)
-    };
-    if options["driver"] == "vmdk" {
-        // The conversion would read missing grains as zeros.
-        run(&["check", &source])?;
     }
-    run(&["convert", "-q", "-O", "qcow2", &source, "/proc/self/fd/1"])
 }

@@ -87,7 +87,7 @@ pub(super) fn join(archive: &mut Archive, extents: &[Extent], scratch: &Scratch)
             Storage::Sparse(file) => {
                 let extent = archive.read(file, |content| scratch.copy(UNPACKING, content))?;
                 let write = |at, grain: &[u8]| scratch.write(UNPACKING, &disk, start + at, grain).map(drop);
-                read_grains(&extent, &file.name, *bytes, write)?;
+                read_grains(&extent, &format!("{:?}", file.name), *bytes, write)?;
             }
         }
         start += bytes;
@@ -96,6 +96,22 @@ pub(super) fn join(archive: &mut Archive, extents: &[Extent], scratch: &Scratch)
 
     disk.set_len(start)?;
     Ok(disk)
+}
+
+/// Fails if a grain of a VMDK in one file is cut off. `qemu-img` checks only where each begins.
+pub(super) fn check_grains(disk: &File) -> Result<(), Flaw> {
+    let mut header = [0; 20];
+    disk.read_exact_at(&mut header, 0)?;
+    // The tool decompresses compressed grains, which shows their end.
+    if number(&header[8..12]) & COMPRESSED != 0 {
+        return Ok(());
+    }
+    let bytes = number(&header[12..20]).saturating_mul(SECTOR_BYTES).min(DISK_BYTES_MAX);
+    read_grains(disk, "the file", bytes, |_, _| Ok(()))
+}
+
+fn number(little_endian: &[u8]) -> u64 {
+    little_endian.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 /// Passes each stored grain of a sparse extent to `write`, with its offset among the extent's `bytes`.
@@ -107,9 +123,8 @@ fn read_grains(
 ) -> Result<(), Flaw> {
     let read = |at: u64, length: u64| {
         let mut buffer = vec![0; length as usize];
-        extent.read_exact_at(&mut buffer, at).map(|()| buffer).map_err(|_| damaged(format!("{name:?} is cut off")))
+        extent.read_exact_at(&mut buffer, at).map(|()| buffer).map_err(|_| damaged(format!("{name} is cut off")))
     };
-    let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
 
     let header = read(0, SECTOR_BYTES)?;
     let [flags, capacity, grain_sectors, table_entries, directory] =
@@ -121,7 +136,7 @@ fn read_grains(
         || !(1..=GRAIN_SECTORS_MAX).contains(&grain_sectors)
         || !(1..=TABLE_ENTRIES_MAX).contains(&table_entries)
     {
-        return Err(damaged(format!("{name:?} is not the sparse extent that its descriptor lists")));
+        return Err(damaged(format!("the header of {name} does not fit its descriptor")));
     }
 
     // The directory has the sector of each table, and a table the sector of each grain.

@@ -93,7 +93,7 @@ pub(crate) fn inspect_content(file: &mut (impl Read + Seek), file_bytes: u64) ->
         Some(Kind::Raw) => {}
         Some(Kind::Qcow2) => {
             file.seek(SeekFrom::Start(0))?;
-            let virtual_bytes = qcow2::check(file, file_bytes)?;
+            let virtual_bytes = qcow2::check(file, file_bytes)?.virtual_bytes;
             return Ok(DiskFacts { format: DiskFormat::Qcow2, virtual_bytes, file_bytes, is_confirmed: false });
         }
         Some(kind @ (Kind::Unsupported(_) | Kind::VmdkDescriptor)) => {

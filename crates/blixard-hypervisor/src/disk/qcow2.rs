@@ -118,9 +118,15 @@ impl Header {
     }
 }
 
-/// Checks that an image refers to no other file and that all its parts lie within its `file_bytes`. Returns the size of
-/// the disk in it.
-pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<u64, Flaw> {
+/// Facts about an image that has passed [`check`].
+pub(crate) struct Checked {
+    /// Size of the disk in it.
+    pub(crate) virtual_bytes: u64,
+    pub(crate) has_compressed_clusters: bool,
+}
+
+/// Checks that an image refers to no other file and that all its parts lie within its `file_bytes`.
+pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<Checked, Flaw> {
     let header = Header::read(file)?;
     if let Some(name) = &header.backing_name {
         return refuse(format!(
@@ -160,7 +166,7 @@ pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<u6
             within("a block of reference counts", entry & OFFSET_MASK, cluster)?;
         }
     }
-    let mut seen = HashSet::new();
+    let (mut seen, mut has_compressed_clusters) = (HashSet::new(), false);
     for (l1_index, entry) in (0_u64..).zip(read_table(file, header.l1_offset, header.l1_entries * 8)?) {
         let offset = entry & OFFSET_MASK;
         if offset == 0 {
@@ -176,9 +182,10 @@ pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<u6
         for (l2_index, entry) in (0_u64..).zip(table.into_iter().step_by(step)) {
             let at = (l1_index * l2_entries + l2_index).saturating_mul(cluster);
             check_cluster(&header, entry, at, file_bytes, &within)?;
+            has_compressed_clusters |= entry & COMPRESSED != 0;
         }
     }
-    Ok(header.virtual_bytes)
+    Ok(Checked { virtual_bytes: header.virtual_bytes, has_compressed_clusters })
 }
 
 fn check_cluster(
@@ -195,7 +202,9 @@ fn check_cluster(
         let further_sectors = (entry & (COMPRESSED - 1)) >> offset_bits;
         // The last sector may be incomplete at the end of the file, but it must begin there.
         if offset.max((offset / 512 + further_sectors) * 512) >= file_bytes {
-            return refuse(format!("it is cut off: compressed data at {offset} lies beyond its end at {file_bytes}"));
+            return refuse(format!(
+                "it is cut off: compressed data at {offset} reaches beyond its end at {file_bytes}"
+            ));
         }
         return Ok(());
     }
@@ -261,7 +270,7 @@ mod tests {
     }
 
     fn check_bytes(image: &[u8]) -> Result<u64, Flaw> {
-        check(&mut Cursor::new(image), image.len() as u64)
+        check(&mut Cursor::new(image), image.len() as u64).map(|checked| checked.virtual_bytes)
     }
 
     fn reason(image: &[u8]) -> String {

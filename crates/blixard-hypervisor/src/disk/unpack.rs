@@ -8,7 +8,7 @@ use std::path::Path;
 use super::archive::Archive;
 use super::inspect::{InspectError, inspect_content};
 use super::kind::{Kind, read_head};
-use super::qcow2::Flaw;
+use super::qcow2::{self, Flaw};
 use super::scratch::{Scratch, UNPACKING, damaged};
 use super::{convert, select};
 use crate::process::Converter;
@@ -36,11 +36,18 @@ fn prepare(path: &Path, scratch: &Scratch) -> Result<Option<File>, Flaw> {
     let options = convert::options(kind, &head, &file, is_packed)?;
 
     // The node inspects the disk again, but only after an upload of minutes.
-    if options.is_none() || kind == Some(Kind::Raw) {
-        let bytes = file.metadata()?.len();
+    let bytes = file.metadata()?.len();
+    if kind == Some(Kind::Qcow2) {
+        let has_compressed_clusters = qcow2::check(&mut file, bytes)?.has_compressed_clusters;
+        if has_compressed_clusters {
+            file.rewind()?;
+            convert::read_clusters(&file, scratch)?;
+        }
+    } else if options.is_none() || kind == Some(Kind::Raw) {
         inspect_content(&mut file, bytes)?;
-        file.rewind()?;
     }
+
+    file.rewind()?;
     match options {
         Some(options) => convert::to_qcow2(file, options, scratch).map(Some),
         None => Ok(is_packed.then_some(file)),

@@ -58,6 +58,7 @@ fn the_disk_is_found_among_other_files() {
         "cp ../d.raw .; echo attributes >._d.raw; head -c 512 d.raw >mbr.bin; tar cf in ._d.raw mbr.bin d.raw",
         "cp ../d.raw d.img; head -c 1M d.img >vmlinuz; printf HdrS | dd of=vmlinuz bs=1 seek=514 conv=notrunc; tar cf in vmlinuz d.img",
         "{ head -c 1M ../d.raw | gzip; tail -c 3M ../d.raw | gzip; head -c 900 /dev/zero; } >in",
+        "qemu-img convert -c -O qcow2 ../d.raw in; chmod 600 in",
         "{ gzip <../d.raw; printf '{}FWx0123456789012'; } >in",
     ] {
         assert_image_is(&env, "d.raw", script);
@@ -89,6 +90,11 @@ fn archives_without_exactly_one_whole_disk_are_refused() {
         ("seq 99999 >manual; tar cf in tools.iso manual ../d.raw; truncate -s 1400K in", r#"ends within "manual""#),
         ("cp ../d.raw .; manifest 512 d.raw; flip d.raw 9999; tar cf in d.raw app.mf", "the manifest lists"),
         ("cp ../d.raw .; zip -q0 z.zip d.raw; flip z.zip 9999; mv z.zip in", "damaged"),
+        (
+            "qemu-img convert -c -O qcow2 ../d.raw in; dd if=/dev/zero of=in bs=64K seek=8 count=1 conv=notrunc",
+            "damaged",
+        ),
+        ("vmdk monolithicSparse in; truncate -s -512 in", "the file is cut off"),
         ("chunks; rm d.vmdk.000000001; tar cf in d.vmdk.0*", "chunk 1"),
         ("chunks; tar cf in app.ovf d.vmdk.00000000[01]", "the last chunks"),
         ("vmdk twoGbMaxExtentSparse d.vmdk; truncate -s 1M d-s001.vmdk; tar cf in *.vmdk", "is cut off"),

@@ -146,7 +146,8 @@ fn a_browser_walks_through_all_pages() {
 
     go(&browser, "vms");
     browser.sees("main", "no VMs yet");
-    run(&["vm", "create", "db", "--image", "debian", "--label", &format!("note={MARKUP}")]);
+    let label = format!("note={MARKUP}");
+    run(&["vm", "create", "db", "--image", "debian", "--memory", "512M", "--disk", "16M", "--label", &label]);
     browser.sees("tbody", MARKUP);
     browser.press("header .primary");
     browser.type_into("[name=name]", "cache");

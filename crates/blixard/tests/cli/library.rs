@@ -198,6 +198,7 @@ fn vms_get_the_sizes_that_their_system_needs() {
     for name in ["debian", "debian-2"] {
         let ran = server.run(&env, "run debian -- true").ends_with(255).stderr;
         assert!(ran.contains(&format!("{name} runs on node 1")), "{ran}");
+        assert!(ran.contains("1 GiB of memory (--memory) and 10 GiB of disk (--disk)"), "{ran}");
         assert_eq!(sizes(&env, name), [1024, 10_240]);
     }
     assert_eq!(server.requests().len(), 2, "the image and its hashes are downloaded once");

@@ -141,7 +141,9 @@ impl List {
         let file = paths.first().and_then(|path| path.last()).map_or("", String::as_str);
         match (ambiguous, listed.first()) {
             (Some((first, second)), _) => {
-                bail!("the list of checksums has several {file}, such as {first} and {second}")
+                bail!(
+                    "the list of checksums has several {file}, such as {first} and {second}; give --checksum the right hash"
+                )
             }
             // Publishers link `latest` to a file with a date, and the list has only that name.
             (None, Some(only)) if listed.len() == 1 => Ok(expected(only, false)),

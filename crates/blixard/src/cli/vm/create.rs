@@ -262,6 +262,18 @@ impl Settings {
         };
         let disk_mib = self.disk.or(listed_disk_mib.map(|mib| mib.max(disk.virtual_bytes.div_ceil(1 << 20))));
 
+        // A node may be too small for sizes that the user has not asked for, so the user learns of them.
+        let mut chosen = Vec::new();
+        if self.memory.is_none() && memory_mib != MEMORY_MIB {
+            chosen.push(format!("{} of memory (--memory)", output::mebibytes(memory_mib)));
+        }
+        if let (None, Some(mib)) = (self.disk, disk_mib) {
+            chosen.push(format!("{} of disk (--disk)", output::mebibytes(mib)));
+        }
+        if !chosen.is_empty() {
+            output::note(&format!("note: a VM of {} gets {}", image.name, chosen.join(" and ")));
+        }
+
         for vm in vms {
             (vm.request.memory_mib, vm.request.disk_mib) = (memory_mib, disk_mib);
         }
