@@ -107,11 +107,9 @@ async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
     {
         return library::remote(&name, &entry).await.map(Some);
     }
-    if Path::new(source).try_exists().is_ok_and(|exists| !exists) {
+    if let Err(error) = std::fs::metadata(source) {
         let next_step = "a URL begins with https://; `blixard image search` lists the names that can be downloaded";
-        bail!(
-            Failure::new(Exit::Failure, format!("there is no file {}", without_secrets(source))).next_step(next_step)
-        );
+        bail!(Failure::new(Exit::Failure, format!("open {}: {error}", without_secrets(source))).next_step(next_step));
     }
     Ok(None)
 }
