@@ -91,6 +91,8 @@ pub const TESTS: &[Tool] = &[
     Tool::Xz,
     Tool::Bzip2,
     Tool::Zip,
+    Tool::Sfdisk,
+    Tool::Mke2fs,
     Tool::Ssh,
     Tool::Cpio,
     Tool::Groff,
