@@ -197,7 +197,8 @@ fn check_ticket(ticket: &Ticket) -> CheckResult {
 
 pub(crate) fn ticket(input: &[u8], encoded: &[u8]) -> CheckResult {
     let text = String::from_utf8_lossy(input);
-    ensure(text.trim().eq_ignore_ascii_case(&String::from_utf8_lossy(encoded)), "its encoding differs from the input")?;
+    let letters_and_digits: Vec<u8> = input.iter().copied().filter(u8::is_ascii_alphanumeric).collect();
+    ensure(letters_and_digits.eq_ignore_ascii_case(encoded), "its encoding differs from the input")?;
     check_ticket(&text.parse().map_err(|error| format!("{error}"))?)
 }
 

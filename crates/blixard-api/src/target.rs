@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow};
 use blixard_core::{ClusterId, EndpointId};
 
 use super::bootstrap;
-use blixard_transport::{Domain, PeerAddress, Registry, Ticket};
+use blixard_transport::{Domain, PeerAddress, Registry, Ticket, TicketKind};
 
 /// UDP port of a node without the setting `bind`.
 const DEFAULT_PORT: u16 = 7001;
@@ -31,7 +31,7 @@ pub enum Target {
 impl FromStr for Target {
     type Err = anyhow::Error;
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        if text.starts_with("blixard") && !text.contains(['/', '.', ':']) {
+        if TicketKind::is_meant(text) {
             return Ok(Self::Ticket(Box::new(text.parse()?)));
         }
         if Domain::is_meant(text) {

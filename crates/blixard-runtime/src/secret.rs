@@ -54,12 +54,16 @@ pub fn without_tickets(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     // True after a ticket, until a blank or quote. A mistyped character or a line break splits a ticket.
     let mut is_in_ticket = false;
+    // True if the last word was a part of a ticket. Mail may put blanks and `>` between the parts.
+    let mut follows_ticket = false;
     // Each piece is a word and the character after it.
     for piece in text.split_inclusive(is_outside) {
         let word = piece.trim_end_matches(is_outside);
         // The letter after a backslash belongs to an escape such as `\n`, which JSON needs whole.
         let escape = usize::from(shown.ends_with('\\'));
-        let ticket = ticket_in(word, is_in_ticket).map(|start| start.max(escape));
+        let continues = is_in_ticket || (follows_ticket && is_base32(word));
+        let ticket = ticket_in(word, continues).map(|start| start.max(escape));
+        follows_ticket = ticket.is_some() || (follows_ticket && word.len() <= escape);
         shown.push_str(&word[..ticket.unwrap_or(word.len())]);
         if ticket.is_some() {
             shown.push_str("(a ticket)");
@@ -77,11 +81,14 @@ fn ticket_in(word: &str, is_in_ticket: bool) -> Option<usize> {
     }
     let start = word.to_ascii_lowercase().find(PREFIX);
     let whole = start.filter(|start| word.len() - start >= PREFIX.len() + TICKET_CHARS_MIN);
-    let is_base32 = word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'2'..=b'7'));
     // Long names have letters only.
     let has_digit = word.bytes().any(|byte| byte.is_ascii_digit());
-    let is_part = is_in_ticket || (word.len() > ID_CHARS_MAX && is_base32 && has_digit);
+    let is_part = is_in_ticket || (word.len() > ID_CHARS_MAX && is_base32(word) && has_digit);
     whole.or(is_part.then_some(0))
+}
+
+fn is_base32(word: &str) -> bool {
+    word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'2'..=b'7'))
 }
 
 #[cfg(test)]
@@ -113,6 +120,8 @@ mod tests {
             ticket.replacen("li", "il", 1),
             format!("{begin}-{end}"),
             format!("{begin}\n{end}"),
+            format!("{begin} {end}"),
+            format!("{begin}\\n> {end}"),
             format!("\"{begin}\\r\\n{end}\""),
         ] {
             let shown = without_tickets(&format!("read {text} 10.0.0.1:7001"));

@@ -58,12 +58,18 @@ impl TicketKind {
         format!("{}{}", self.prefix(), BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
     }
 
-    /// Decodes a ticket to its content. Ignores white space around it.
+    /// Returns true if a text begins like a ticket of any kind, and not like a host name or a path.
+    pub fn is_meant(text: &str) -> bool {
+        let text = as_written(text);
+        text.starts_with(Self::Cluster.prefix()) && !text.contains(['/', '.', ':'])
+    }
+
+    /// Decodes a ticket to its content. Ignores case, quotes, line breaks and the like.
     ///
     /// # Errors
     /// When it is not a ticket of this kind, or is incomplete.
     pub fn unseal(self, text: &str) -> Result<Vec<u8>, TicketError> {
-        let text = text.trim();
+        let text = as_written(text);
         let kind = Self::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()));
         match kind {
             Some(kind) if kind == self => {}
@@ -85,6 +91,19 @@ impl TicketKind {
         }
         Ok(content.to_vec())
     }
+}
+
+/// Undoes what mail, chat and editors do to a ticket. None of the removed characters occurs in one, and the checksum
+/// shows whether the result is right.
+fn as_written(text: &str) -> String {
+    let is_added = |c: char| {
+        // Quotes and brackets, marks of quoted or continued lines, and invisible characters.
+        c.is_whitespace()
+            || matches!(c, '"' | '\'' | '`' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '<' | '(' | ')')
+            || matches!(c, '>' | '\\' | '=')
+            || matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+    };
+    text.replace(is_added, "").trim_end_matches(['.', ',', ';']).to_ascii_lowercase()
 }
 
 /// Maximum number of nodes in a ticket. A few are enough, because any node can admit a new one.
@@ -206,7 +225,27 @@ mod tests {
     fn a_ticket_round_trips() {
         let text = ticket().to_string();
         assert_eq!(text.parse::<Ticket>(), Ok(ticket()));
-        assert_eq!(format!(" {text}\n").parse::<Ticket>(), Ok(ticket()), "as pasted from a terminal");
+    }
+
+    #[test]
+    fn a_ticket_is_taken_as_it_was_pasted() {
+        let text = ticket().to_string();
+        let (begin, end) = text.split_at(76);
+        for pasted in [
+            format!(" {text}\n"),
+            format!("\"{text}\""),
+            format!("\u{201c}{text}\u{201d}."),
+            format!("`{text}`"),
+            format!("\u{feff}{begin}\r\n  {end}"),
+            format!("> {begin}\n> {end}"),
+            format!("{begin}=\r\n{end}"),
+            format!("{begin}\u{200b}{end}"),
+            text.replacen('b', "B", 1),
+        ] {
+            assert!(TicketKind::is_meant(&pasted), "{pasted}");
+            assert_eq!(pasted.parse::<Ticket>(), Ok(ticket()), "{pasted}");
+        }
+        assert!(!["blixard.example:7001", "blixard:7001", "blixard/node.json"].into_iter().any(TicketKind::is_meant));
     }
 
     #[test]

@@ -275,8 +275,8 @@ mod tests {
 
     #[test]
     fn tickets_among_the_peers_are_not_shown() {
-        let (good, capitals) = (joining_ticket(), joining_ticket().to_uppercase());
-        let peers = format!("{good},{capitals},a:1");
+        let (good, mistyped) = (joining_ticket(), joining_ticket()[1..].to_uppercase());
+        let peers = format!("{good},{mistyped},a:1");
         let layers = Layers::defaults().flag("--id", "id", "1").unwrap().flag("--peers", "peers", &peers).unwrap();
         let settings = serde_json::to_string(&shown(&layers).unwrap()).unwrap();
         assert!(settings.contains(r#"["(a ticket)","(a ticket)","a:1"]"#), "{settings}");

@@ -219,7 +219,7 @@ mod tests {
         let secret = TicketSecret { token: TokenId([1; 8]), secret: [9; 32] };
         let open = Ticket { cluster: ClusterId([3; 32]), peers: vec![], secret: None };
         let ticket = Ticket { secret: Some(secret), ..open.clone() }.to_string();
-        let shown = without_secrets(&[ticket.clone(), ticket.to_uppercase(), "10.0.0.1:7001".to_owned()]);
+        let shown = without_secrets(&[ticket.clone(), ticket[1..].to_uppercase(), "10.0.0.1:7001".to_owned()]);
         assert_eq!(shown, [open.to_string().as_str(), "(a ticket)", "10.0.0.1:7001"]);
     }
 }

@@ -65,8 +65,9 @@ pub(super) async fn run(fetch: Fetch) -> anyhow::Result<()> {
 pub(super) fn ticket_argument<T: FromStr<Err = TicketError>>(given: &str) -> anyhow::Result<T> {
     let mut text = given.to_owned();
     if given == "-" {
-        text.clear();
-        io::stdin().take(TICKET_BYTES_MAX).read_to_string(&mut text).context("read the ticket from standard input")?;
+        let mut bytes = Vec::new();
+        io::stdin().take(TICKET_BYTES_MAX).read_to_end(&mut bytes).context("read the ticket from standard input")?;
+        text = blixard_node::decode_text(&bytes).ok_or_else(|| Failure::usage("standard input is not text"))?;
     }
     Ok(text.parse().map_err(Failure::usage)?)
 }
