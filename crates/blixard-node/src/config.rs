@@ -5,7 +5,9 @@ mod cache;
 mod logs;
 mod relay;
 mod shown;
+mod syntax;
 mod text;
+mod traces;
 mod ui;
 mod witness;
 
@@ -22,13 +24,15 @@ use toml::Value;
 pub use blixard_consensus::RaftConfig;
 use blixard_runtime::damage::read_bounded;
 pub use blixard_runtime::secret::Redacted;
-use blixard_runtime::secret::without_tickets;
 use blixard_runtime::text::decode_text;
 pub use cache::{CacheConfig, CacheMax};
 pub(crate) use logs::Collector;
 pub use logs::LogsConfig;
 pub use relay::{RelayConfig, RelayMode};
+#[doc(hidden)]
+pub use syntax::describe_syntax_error;
 use text::{Kind, expand_home, parse};
+pub use traces::TracingConfig;
 pub use ui::UiConfig;
 
 pub use blixard_api::bootstrap::HTTP_PORT_OFFSET;
@@ -90,14 +94,6 @@ impl Default for LazyConfig {
     fn default() -> Self {
         Self { patience_s: 120 }
     }
-}
-
-/// Export of traces.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TracingConfig {
-    /// URL of a collector that accepts OTLP over HTTP. Without one, nothing is traced.
-    pub otlp_endpoint: Option<String>,
 }
 
 /// Configuration of a node. Its `Debug` form shows no ticket, but its serialized form is complete.
@@ -236,12 +232,14 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("logs.max_mib", Kind::Number, "128"),
     ("logs.forward", Kind::Text, ""),
     ("logs.authorization_file", Kind::Text, ""),
+    ("logs.headers_file", Kind::Text, ""),
     ("logs.unit", Kind::Text, ""),
     ("ui.listen", Kind::Text, ""),
     ("ui.url", Kind::Text, ""),
     ("ui.certificate", Kind::Text, ""),
     ("ui.key", Kind::Text, ""),
     ("tracing.otlp_endpoint", Kind::Text, ""),
+    ("tracing.headers_file", Kind::Text, ""),
 ];
 
 /// Values of all settings, merged from all layers.
@@ -281,12 +279,8 @@ impl Layers {
     /// # Errors
     /// When the text is not TOML, or has an unknown setting.
     pub fn text(mut self, text: &str, path: &Path) -> anyhow::Result<Self> {
-        let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
-            // The line itself is left out, because it may contain the ticket.
-            let line =
-                error.span().map_or(1, |span| 1 + text.bytes().take(span.start).filter(|byte| *byte == b'\n').count());
-            let reason = without_tickets(error.message()).replace('\n', "; ");
-            anyhow::anyhow!("read configuration file {}: line {line}: {reason}", path.display())
+        let table: toml::Table = text.parse().map_err(|error| {
+            anyhow::anyhow!("read configuration file {}: {}", path.display(), describe_syntax_error(text, &error))
         })?;
         for (key, value) in table {
             match value {

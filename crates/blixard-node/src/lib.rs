@@ -20,7 +20,8 @@ mod listener;
 mod logs;
 mod node;
 mod notify;
-mod outbound;
+#[doc(hidden)]
+pub mod outbound;
 pub mod shares;
 mod transfers;
 
@@ -34,3 +35,5 @@ pub use blixard_runtime::trace;
 pub use blixard_transport as transport;
 pub use logs::StoredLog;
 pub use node::{Asked, Ended, Finding, JoinPlan, Node, StartError, choose_node_id, explain_join};
+#[doc(hidden)]
+pub use notify::{HttpRecipient, WebhookFormat};

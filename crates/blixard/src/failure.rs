@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use blixard_api::user::UserState;
 use blixard_api::{ClientError, FaultKind};
 use blixard_node::Damage;
+use blixard_node::transport::TicketError;
 
 /// Exit codes and their meanings. The program's help prints this table, and scripts may rely on it.
 pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
@@ -93,6 +94,9 @@ pub(crate) fn exit_of(error: &anyhow::Error) -> Exit {
         }
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return failure.exit;
+        }
+        if cause.is::<TicketError>() {
+            return Exit::Usage;
         }
         if cause.is::<Damage>() {
             return Exit::Damaged;

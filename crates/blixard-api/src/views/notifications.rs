@@ -13,6 +13,9 @@ pub struct RecipientView {
     pub name: RecipientName,
     /// Protocol of the recipient.
     pub kind: RecipientKind,
+    /// Form of the body that a webhook gets, such as `json` or `slack`; `null` for other kinds.
+    #[serde(default)]
+    pub format: Option<String>,
     /// Host of its URL, or its email addresses. The rest of the URL may be secret.
     pub address: String,
     /// Topics that the recipient wants.

@@ -22,13 +22,15 @@ pub struct LogsConfig {
     pub forward: Option<String>,
     /// File with the value of the `Authorization` header for Loki or OTLP.
     pub authorization_file: Option<PathBuf>,
+    /// File with further headers for Loki or OTLP, one a line.
+    pub headers_file: Option<PathBuf>,
     /// Unit of systemd that runs the node. With one, the log also has what the journal says about the node.
     pub unit: Option<String>,
 }
 
 impl Default for LogsConfig {
     fn default() -> Self {
-        Self { max_mib: 128, forward: None, authorization_file: None, unit: None }
+        Self { max_mib: 128, forward: None, authorization_file: None, headers_file: None, unit: None }
     }
 }
 
@@ -46,15 +48,15 @@ impl LogsConfig {
         let Some(text) = &self.forward else { return Ok(None) };
         let (protocol, rest) =
             text.split_once('+').filter(|(it, _)| ["loki", "otlp"].contains(it)).unwrap_or(("", text));
-        let mut url = Url::parse(rest).ok().filter(Url::has_host).context(EXPECTED)?;
-        // Settings appear in output and bug reports.
-        let has_secret = !url.username().is_empty() || url.password().is_some();
-        ensure!(!has_secret, "logs.forward: put the password into the file that logs.authorization_file names");
+
+        // Settings appear in output and bug reports. A password with `/` makes the URL invalid.
+        let url = Url::parse(rest).ok().filter(Url::has_host);
+        let has_secret = url.as_ref().map_or(rest.contains('@'), |url| url.authority().contains('@'));
+        ensure!(!has_secret, "logs.forward: write USER:PASSWORD into the file that logs.authorization_file names");
+
+        let url = url.context(EXPECTED)?;
         let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(SYSLOG_PORT));
         let is_http = matches!(url.scheme(), "http" | "https");
-        if is_http && url.path() == "/" {
-            url.set_path(if protocol == "loki" { "/loki/api/v1/push" } else { "/v1/logs" });
-        }
         Ok(Some(match (protocol, url.scheme()) {
             ("", "syslog") => Collector::SyslogUdp(address),
             ("", "syslog+tcp") => Collector::SyslogTcp(address),
@@ -80,17 +82,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn collectors_get_their_usual_ports_and_paths() {
+    fn collectors_get_their_usual_ports() {
         let parse = |text: &str| LogsConfig { forward: Some(text.to_owned()), ..LogsConfig::default() }.collector();
         for (text, expected) in [
             ("syslog://logs.example", Collector::SyslogUdp("logs.example:514".into())),
             ("syslog+tcp://[::1]:601", Collector::SyslogTcp("[::1]:601".into())),
-            ("loki+http://logs:3100", Collector::Loki("http://logs:3100/loki/api/v1/push".parse().unwrap())),
+            ("loki+http://logs:3100", Collector::Loki("http://logs:3100".parse().unwrap())),
             ("otlp+https://logs/otlp/v1/logs", Collector::Otlp("https://logs/otlp/v1/logs".parse().unwrap())),
         ] {
             assert_eq!(parse(text).unwrap(), Some(expected));
         }
-        for text in ["logs.example", "https://logs", "loki+syslog://logs", "loki+https://u:secret@logs"] {
+        for text in ["logs.example", "https://logs", "loki+syslog://logs", "loki+https://u:secret/a@logs"] {
             let error = parse(text).unwrap_err().to_string();
             assert!(error.starts_with("logs.forward: ") && !error.contains("secret"), "{error}");
         }

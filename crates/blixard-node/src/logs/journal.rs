@@ -18,6 +18,8 @@ use tokio::process::Command;
 use super::Logs;
 
 const CURSOR_FILE: &str = "journal";
+/// File with the id by which the journal knows this host.
+const MACHINE_ID_FILE: &str = "/etc/machine-id";
 /// Longest part of an entry that is read at once. Longer entries are skipped.
 const ENTRY_BYTES_MAX: u64 = 256 << 10;
 /// Most entries that are stored in a minute, so that a failing device does not displace the node's own lines.
@@ -85,6 +87,7 @@ impl Logs {
     }
 
     async fn read_journal(&self, unit: &str, cursor: Option<&str>, path: &Path) -> anyhow::Result<Infallible> {
+        let machine_id = tokio::fs::read_to_string(MACHINE_ID_FILE).await.unwrap_or_default();
         let start = cursor.map_or_else(|| "--since=-1h".to_owned(), |cursor| format!("--after-cursor={cursor}"));
         let mut command = Command::new("journalctl");
         // Without --merge, --follow shows only this boot, and not why the last one ended.
@@ -99,7 +102,12 @@ impl Logs {
                 bail!("journalctl ended with {}", child.wait().await?);
             }
             let entry: Value = serde_json::from_slice(&text).unwrap_or_default();
+            // --merge also reads the journals that other hosts and containers keep on this one.
+            if entry["_MACHINE_ID"].as_str().is_some_and(|id| id != machine_id.trim()) {
+                continue;
+            }
             let Some(mut line) = line_of(&entry) else { continue };
+
             if minute.elapsed() >= MINUTE {
                 (minute, stored) = (Instant::now(), 0);
             }

@@ -12,6 +12,7 @@
 //! seen, so it misses no stored line when it loses the connection.
 
 mod capture;
+mod collector;
 mod consoles;
 mod formats;
 mod forward;

@@ -1,126 +1,224 @@
 //! Sends the notifications that wait in the cluster's state, while this node leads.
 //!
-//! Each recipient gets its notifications in order. One that fails is tried again after a growing wait.
+//! Each recipient gets its notifications in order, and independently of the others: a mail server may take minutes.
+//! `progress.rs` decides what to send and when to retry, and `destination.rs` sends it.
 
 mod destination;
 mod disk;
+mod email;
+mod format;
+mod http;
+mod message;
+mod progress;
+mod smtp;
+mod test_runs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::Context;
 use blixard_consensus::Raft;
 use blixard_core::{Actor, Change, Command, NodeId, Notification, Recipient, RecipientName};
-use blixard_runtime::{backoff, clock};
+use blixard_runtime::clock;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 pub(crate) use destination::Destination;
-use destination::Message;
 pub(crate) use disk::watch_disk;
+pub use format::WebhookFormat;
+pub use http::HttpRecipient;
+use message::{Message, Retry, SendError};
+use progress::{Progress, Report};
+pub(crate) use test_runs::TestOutcome;
+use test_runs::TestRuns;
 
-/// Waits after failures.
-const RETRY_WAIT_MIN: Duration = Duration::from_secs(2);
-const RETRY_WAIT_MAX: Duration = Duration::from_secs(120);
-/// Least time between two rounds. It limits the rate of messages to a recipient.
-const ROUND_WAIT: Duration = Duration::from_millis(200);
+/// Least time between two messages to a recipient, and between two looks at the state.
+const STEP_WAIT: Duration = Duration::from_millis(200);
+/// Time between two looks for a due retry, and the wait after the cluster could not be reached.
+const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// Sender of notifications. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Notifier {
     me: NodeId,
     raft: Raft,
-    attempts: Arc<Mutex<BTreeMap<RecipientName, Attempts>>>,
+    deliveries: Arc<Mutex<BTreeMap<RecipientName, Delivery>>>,
+    tests: Arc<TestRuns>,
 }
 
-/// Unfinished delivery of a notification to a recipient.
-struct Attempts {
-    /// Number of the notification that the recipient has accepted, while the cluster does not know that yet.
-    accepted: Option<u64>,
-    failures: u32,
-    reason: String,
-    retry_at: Instant,
+/// Recipient, and how far this node has got with its notifications.
+struct Delivery {
+    recipient: Recipient,
+    /// The parsed URL, or the reason why this release cannot use it.
+    destination: Result<Destination, SendError>,
+    progress: Progress,
+}
+
+/// Next action for a recipient.
+enum Step {
+    /// Sends a notification to some of its addresses.
+    Send(Notification, Vec<usize>),
+    /// Tells the cluster that the recipient is done with the notifications up to this number.
+    Record(u64),
+}
+
+impl Delivery {
+    fn new(recipient: &Recipient, delivered: u64) -> Self {
+        // Another release may have stored the URL, and a later leader may understand it.
+        let unusable = |error| SendError::new(format!("{error:#}"), Retry::Always);
+        let destination = Destination::parse(recipient).map_err(unusable);
+        let addresses = destination.as_ref().map_or(1, |destination| destination.addresses().len());
+        Self { recipient: recipient.clone(), destination, progress: Progress::new(addresses, delivered) }
+    }
 }
 
 impl Notifier {
     pub(crate) fn new(me: NodeId, raft: Raft) -> Self {
-        Self { me, raft, attempts: Arc::default() }
+        Self { me, raft, deliveries: Arc::default(), tests: Arc::default() }
     }
 
-    fn attempts(&self) -> MutexGuard<'_, BTreeMap<RecipientName, Attempts>> {
-        self.attempts.lock().expect("no holder of this lock panics")
+    fn deliveries(&self) -> MutexGuard<'_, BTreeMap<RecipientName, Delivery>> {
+        self.deliveries.lock().expect("no holder of this lock panics")
     }
 
     /// Returns the reason why the last delivery to a recipient failed.
     pub(crate) fn failure(&self, name: &RecipientName) -> Option<String> {
-        self.attempts().get(name).map(|attempts| attempts.reason.clone())
+        self.deliveries().get(name)?.progress.failure()
     }
 
-    /// Sends a test message.
-    pub(crate) async fn test(&self, recipient: &Recipient) -> anyhow::Result<()> {
+    /// Sends a test message, or continues to wait for the last one.
+    pub(crate) async fn test(&self, name: &RecipientName, recipient: &Recipient) -> anyhow::Result<TestOutcome> {
         let cluster = self.raft.read(|state| state.cluster).context("find the cluster's id")?;
-        Destination::parse(recipient)?.send(&Message::test(cluster, self.me, clock::now())).await
+        let (destination, message) = (Destination::parse(recipient)?, Message::test(cluster, self.me, clock::now()));
+
+        let send = async move {
+            let count = destination.addresses().len();
+            let results = destination.send(message, (0..count).collect()).await;
+            let reasons: Vec<String> = results.into_iter().filter_map(|result| Some(result.err()?.reason)).collect();
+            let others = if reasons.len() < count { "; the server has accepted the other addresses" } else { "" };
+            progress::joined(reasons).map_or(TestOutcome::Accepted, |reasons| TestOutcome::Failed(reasons + others))
+        };
+        Ok(self.tests.wait(name, recipient, send).await)
     }
 
     /// Sends notifications as they are queued. Never returns.
     pub(crate) async fn run(self) {
-        let mut applied = self.raft.watch();
+        let (mut applied, mut running, mut busy) = (self.raft.watch(), FuturesUnordered::new(), BTreeSet::new());
         loop {
             applied.notice();
-            let waiting = self.waiting();
-            self.attempts().retain(|name, _| waiting.iter().any(|(waits, ..)| waits == name));
-            if waiting.is_empty() {
-                applied.changed().await;
-                tokio::time::sleep(ROUND_WAIT).await;
-                continue;
+            let waiting = self.waiting_recipients();
+            let is_leader = self.raft.view().is_leader();
+            for name in waiting.iter().filter(|name| is_leader && self.next_step(name).is_some()) {
+                if busy.insert(name.clone()) {
+                    running.push(self.take_step(name.clone()));
+                }
             }
-            let is_due =
-                |name: &RecipientName| self.attempts().get(name).is_none_or(|it| it.retry_at <= Instant::now());
-            // A node that only believes to lead, or that lags behind, would repeat notifications.
-            let may_send = waiting.iter().any(|(name, ..)| is_due(name)) && self.raft.view().is_leader();
-            if may_send && self.raft.barrier().await.is_ok() && self.raft.view().is_leader() {
-                let due: Vec<_> = self.waiting().into_iter().filter(|(name, ..)| is_due(name)).collect();
-                futures::future::join_all(due.into_iter().map(|waiting| self.deliver(waiting))).await;
-                tokio::time::sleep(ROUND_WAIT).await;
-            } else {
-                tokio::time::sleep(ROUND_WAIT * 5).await;
+
+            let changed = async {
+                if waiting.is_empty() {
+                    applied.changed().await;
+                }
+                tokio::time::sleep(if waiting.is_empty() { STEP_WAIT } else { IDLE_WAIT }).await;
+            };
+            tokio::select! {
+                Some(name) = running.next() => drop(busy.remove(&name)),
+                () = changed => {}
             }
         }
     }
 
-    /// Returns the next notification of each recipient that has one.
-    fn waiting(&self) -> Vec<(RecipientName, Recipient, Notification)> {
+    /// Returns the recipients that have notifications to get. Forgets those that were removed or replaced, and
+    /// those that another leader has served since.
+    fn waiting_recipients(&self) -> Vec<RecipientName> {
         self.raft.read(|state| {
-            let recipients = state.notifications.recipients.iter();
-            let next = |name| state.notifications.waiting_for(name).next().cloned();
-            recipients.filter_map(|(name, (to, _))| Some((name.clone(), to.clone(), next(name)?))).collect()
+            let (notifications, mut deliveries) = (&state.notifications, self.deliveries());
+            let recipients = &notifications.recipients;
+            deliveries.retain(|name, known| {
+                recipients.get(name).is_some_and(|(to, done)| *to == known.recipient && *done <= known.progress.done())
+            });
+
+            let mut waiting = Vec::new();
+            for (name, (to, done)) in recipients.iter().filter(|it| notifications.waiting_for(it.0).next().is_some()) {
+                deliveries.entry(name.clone()).or_insert_with(|| Delivery::new(to, *done));
+                waiting.push(name.clone());
+            }
+            waiting
         })
     }
 
-    async fn deliver(&self, (name, recipient, notification): (RecipientName, Recipient, Notification)) {
-        let number = notification.number;
-        let (mut accepted, failures) = self.attempts().get(&name).map_or((None, 0), |it| (it.accepted, it.failures));
-        let delivery = async {
-            if accepted != Some(number) {
-                let cluster = self.raft.read(|state| state.cluster).context("find the cluster's id")?;
-                Destination::parse(&recipient)?.send(&Message::of(cluster, notification)).await?;
-                accepted = Some(number);
+    /// Returns the action that is due for a recipient.
+    fn next_step(&self, name: &RecipientName) -> Option<Step> {
+        self.raft.read(|state| {
+            let (notifications, deliveries) = (&state.notifications, self.deliveries());
+            let (recipient, _) = notifications.recipients.get(name)?;
+            let progress = &deliveries.get(name).filter(|known| known.recipient == *recipient)?.progress;
+
+            let waiting: Vec<u64> = notifications.waiting_for(name).map(|it| it.number).collect();
+            if *waiting.first()? <= progress.done() {
+                return Some(Step::Record(progress.done()));
             }
-            let change = Change::ReportDelivery { name: name.clone(), number };
-            let command = Command { request: None, at: clock::now(), by: Actor::Node(self.me), change };
-            // The command is rejected only if the recipient was removed meanwhile.
-            self.raft.propose(&command).await.map(drop).context("record the delivery")
-        };
-        match delivery.await {
-            Ok(()) => drop(self.attempts().remove(&name)),
-            Err(error) => {
-                let (reason, failures) = (format!("{error:#}"), failures.saturating_add(1));
-                if failures == 1 {
-                    tracing::warn!(recipient = %name, error = reason, "failed to send a notification; retrying");
+            let (number, addresses) = progress.next(&waiting, Instant::now())?;
+            Some(Step::Send(notifications.waiting_for(name).find(|it| it.number == number)?.clone(), addresses))
+        })
+    }
+
+    /// Carries out the next action for a recipient, and returns its name.
+    async fn take_step(&self, name: RecipientName) -> RecipientName {
+        // A node that only believes to lead, or that lags behind, would repeat notifications.
+        let is_leader = self.raft.barrier().await.is_ok() && self.raft.view().is_leader();
+        let wait = match self.next_step(&name).filter(|_| is_leader) {
+            Some(Step::Send(notification, addresses)) => {
+                self.send(&name, notification, addresses).await;
+                // The record follows at once, so that a new leader rarely repeats the notification.
+                match self.next_step(&name) {
+                    Some(Step::Record(number)) => self.record(&name, number).await,
+                    _ => STEP_WAIT,
                 }
-                let retry_at = Instant::now() + backoff::after(failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX);
-                self.attempts().insert(name, Attempts { accepted, failures, reason, retry_at });
+            }
+            Some(Step::Record(number)) => self.record(&name, number).await,
+            None => IDLE_WAIT,
+        };
+
+        tokio::time::sleep(wait).await;
+        name
+    }
+
+    async fn send(&self, name: &RecipientName, notification: Notification, addresses: Vec<usize>) {
+        let Some(cluster) = self.raft.read(|state| state.cluster) else { return };
+        let known = self.deliveries().get(name).map(|known| (known.recipient.clone(), known.destination.clone()));
+        let Some((recipient, destination)) = known else { return };
+
+        let (number, text) = (notification.number, notification.text.clone());
+        let results = match destination {
+            Ok(destination) => destination.send(Message::of(cluster, notification), addresses.clone()).await,
+            Err(error) => vec![Err(error)],
+        };
+
+        let mut deliveries = self.deliveries();
+        // The recipient may have been replaced meanwhile.
+        let Some(known) = deliveries.get_mut(name).filter(|known| known.recipient == recipient) else { return };
+        let record = |(index, result)| known.progress.record(index, number, result, Instant::now());
+        let mut reports: Vec<Report> = addresses.into_iter().zip(results).filter_map(record).collect();
+        reports.dedup();
+        for report in reports {
+            match report {
+                Report::Retrying(error) => {
+                    tracing::warn!(recipient = %name, error, "failed to send a notification; retrying");
+                }
+                Report::GivenUp(error) => {
+                    tracing::warn!(recipient = %name, error, text, "a notification was refused; giving it up");
+                }
             }
         }
+    }
+
+    /// Records deliveries in the cluster's state. Returns the time to wait before the next step.
+    async fn record(&self, name: &RecipientName, number: u64) -> Duration {
+        let change = Change::ReportDelivery { name: name.clone(), number };
+        let command = Command { request: None, at: clock::now(), by: Actor::Node(self.me), change };
+        // The command is rejected only if the recipient was removed meanwhile. After a failure, it is proposed again.
+        if self.raft.propose(&command).await.is_ok() { STEP_WAIT } else { IDLE_WAIT }
     }
 }

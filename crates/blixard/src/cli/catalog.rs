@@ -39,7 +39,7 @@ A ticket also gives access to images that are published later. So while one is v
         /// Describe the images, in at most 1000 characters.
         #[arg(long, value_name = "TEXT", requires = "images")]
         note: Option<String>,
-        /// Limit the ticket's lifetime, as in 30m, 24h or 7d. Default: `unlimited`, until the ticket is stopped.
+        /// Limit the ticket's lifetime, as in 30m, 7d or 2030-05-01. Default: `unlimited`, until the ticket is stopped.
         #[arg(long, value_name = "TIME", value_parser = values::ttl)]
         expires: Option<Ttl>,
         #[command(flatten)]

@@ -184,7 +184,7 @@ pub(super) enum TokenVerb {
   blixard cluster token create --ttl 7d --uses 20
   blixard node --id 2 --join $(blixard cluster token create)")]
     Create {
-        /// Set the token's lifetime, as in 30m, 12h or 7d. `unlimited`: valid until it is revoked.
+        /// Set the token's lifetime, as in 30m, 7d or 2030-05-01. `unlimited`: valid until it is revoked.
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = values::ttl)]
         ttl: Ttl,
         /// Set how many nodes may join with the token. 0 or `unlimited`: any number.

@@ -161,7 +161,7 @@ pub(super) struct Share {
     /// Create a ticket that allows reading and writing the document.
     #[arg(long)]
     write: bool,
-    /// Limit the ticket's lifetime, as in 30m, 24h or 7d. `unlimited`: valid until it is stopped.
+    /// Limit the ticket's lifetime, as in 30m, 7d or 2030-05-01. `unlimited`: valid until it is stopped.
     #[arg(long, value_name = "TIME", default_value = "unlimited", value_parser = values::ttl, conflicts_with_all = ["list", "stop"])]
     expires: Ttl,
     /// List the tickets of the document.

@@ -35,6 +35,7 @@ mod relay;
 mod share;
 mod shell;
 mod status;
+mod times;
 mod top;
 mod traces;
 mod transfer;
@@ -356,9 +357,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
 
 /// Runs a command that talks to a node.
 fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let endpoint = std::env::var(traces::VARIABLE).ok().filter(|endpoint| !endpoint.is_empty());
-    let traces = endpoint.map(|endpoint| Traces::start(&endpoint, "command".to_owned())).transpose();
-    let traces = traces.map_err(|error| Failure::usage(format!("{}: {error:#}", traces::VARIABLE)))?;
+    let traces = Traces::of_command().map_err(|error| Failure::usage(format!("{error:#}")))?;
     if traces.is_some() || std::env::var_os(log::VARIABLE).is_some() {
         log::start("off", log::LogFormat::Pretty, traces.as_ref())?;
     }

@@ -48,11 +48,9 @@ impl StopSignals {
 /// Runs the node.
 pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let (config, has_id) = config::of_node(&args.settings)?;
-    let endpoint = config.tracing.otlp_endpoint.as_deref();
     let name = if has_id { format!("node {}", config.id) } else { format!("node at {}", config.bind) };
     // Dropping this value after the node has stopped sends the remaining spans.
-    let traces = endpoint.map(|endpoint| Traces::start(endpoint, name)).transpose();
-    let traces = traces.map_err(|error| Failure::usage(format!("{error:#}")))?;
+    let traces = Traces::of_node(&config.tracing, name).map_err(|error| Failure::usage(format!("{error:#}")))?;
     log::start(log::NODE_FILTER, args.log_format, traces.as_ref())?;
     let mut signals = StopSignals::listen()?;
     let (node, id) = tokio::select! {
@@ -132,6 +130,10 @@ fn start_failure(error: StartError) -> anyhow::Error {
         StartError::OtherOwner(message) => Failure::new(Exit::ForeignData, message).into(),
         StartError::Removed(id) => removed(format!("node {id} was removed from its cluster")),
         StartError::Damaged(damage) => damage.into(),
+        // Only the settings of a new cluster can be invalid.
+        StartError::Failed(error) if matches!(error.downcast_ref(), Some(blixard_core::Rejection::Invalid(_))) => {
+            Failure::usage(format!("start the node: {error:#}")).into()
+        }
         StartError::Failed(error) => error.context("start the node"),
     }
 }

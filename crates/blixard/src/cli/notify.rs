@@ -1,11 +1,14 @@
 //! `blixard notify`: manages the recipients of notifications.
 
 use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
-use blixard_api::{Client, RecipientView};
+use blixard_api::{Client, ClientError, FaultKind, RecipientView};
 use blixard_core::limits::RECIPIENT_URL_BYTES_MAX;
 use blixard_core::{Recipient, RecipientKind, RecipientName, Topic};
+use blixard_node::{HttpRecipient, WebhookFormat, outbound};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
@@ -14,6 +17,9 @@ use super::connect::NodeAddress;
 use super::output::{self, Output, Table};
 use crate::failure::{Exit, Failure};
 
+/// Pause before the leader is asked again for the outcome of a test.
+const TEST_POLL_WAIT: Duration = Duration::from_millis(200);
+
 /// Commands of `blixard notify`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -21,6 +27,7 @@ pub(super) enum Verb {
     #[command(after_help = "Examples:
   blixard notify add ntfy https://ntfy.example.org/cluster
   blixard notify add webhook https://chat.example.org/hooks/TOKEN --on node-lost,quorum-thin
+  blixard notify add webhook https://push.example.org/message --format gotify --headers token.txt
   blixard notify add email - --name admins < url.txt
 
 The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
@@ -34,6 +41,13 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         /// Send only these topics. Default: all.
         #[arg(long, value_name = "TOPICS", value_delimiter = ',', value_parser = one_of(Topic::ALL, Topic::word))]
         on: Vec<Topic>,
+        /// Send a webhook the body that this service takes. Default: that of the service whose URLs look like this one,
+        /// else json.
+        #[arg(long = "format", value_name = "FORMAT", value_parser = one_of(WebhookFormat::ALL, WebhookFormat::word))]
+        webhook_format: Option<WebhookFormat>,
+        /// Add the headers in this file to each request to a webhook or ntfy: one a line, as "Name: value".
+        #[arg(long, value_name = "FILE")]
+        headers: Option<PathBuf>,
         /// Set the name of the recipient. Default: its kind.
         #[arg(long, value_name = "NAME")]
         name: Option<RecipientName>,
@@ -92,14 +106,47 @@ fn read_url(url: String) -> anyhow::Result<String> {
     Ok(text.trim().to_owned())
 }
 
+/// Returns the URL that the cluster stores, which includes the format and the headers, and the format of a webhook.
+fn stored_url(
+    kind: RecipientKind,
+    url: String,
+    format: Option<WebhookFormat>,
+    headers: Option<&Path>,
+) -> anyhow::Result<(String, Option<WebhookFormat>)> {
+    let parsed = match kind {
+        RecipientKind::Webhook => HttpRecipient::webhook(&url),
+        _ if format.is_some() => bail!(Failure::usage("--format is only for a webhook")),
+        RecipientKind::Ntfy => HttpRecipient::ntfy(&url),
+        RecipientKind::Email if headers.is_some() => bail!(Failure::usage("--headers is only for a webhook or ntfy")),
+        RecipientKind::Email => return Ok((url, None)),
+    };
+    // The cluster would reject the URL with this exit code.
+    let mut recipient = parsed.map_err(|error| Failure::new(Exit::Conflict, format!("{error:#}")))?;
+
+    recipient.choose_format(format);
+    if let Some(path) = headers {
+        recipient.add_headers(outbound::read_headers(path).map_err(|error| Failure::usage(format!("{error:#}")))?);
+    }
+
+    let url = recipient.stored_url();
+    if headers.is_some() && url.len() > RECIPIENT_URL_BYTES_MAX {
+        let message = format!("the URL and the headers take {} bytes, more than {RECIPIENT_URL_BYTES_MAX}", url.len());
+        bail!(Failure::usage(message).next_step("use fewer headers, or a shorter token"));
+    }
+    Ok((url, recipient.format()))
+}
+
 /// Runs `blixard notify`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Add { kind, url, on, name, output } => {
+        Verb::Add { kind, url, on, webhook_format, headers, name, output } => {
             let name = name.map_or_else(|| kind.word().parse(), Ok)?;
             let topics = if on.is_empty() { Topic::ALL.into() } else { on.into_iter().collect() };
-            client.add_recipient(&name, &Recipient { kind, url: read_url(url)?, topics }).await?;
-            let text = format!("added recipient {name}; `blixard notify test {name}` sends it a test\n");
+            let (url, format) = stored_url(kind, read_url(url)?, webhook_format, headers.as_deref())?;
+            client.add_recipient(&name, &Recipient { kind, url, topics }).await?;
+
+            let format = format.map(|format| format!(" with --format {}", format.word())).unwrap_or_default();
+            let text = format!("added recipient {name}{format}; `blixard notify test {name}` sends it a test\n");
             output.show(&json!({ "added": name }), |_| text, |_| vec![&name])
         }
         Verb::List { output } => {
@@ -126,7 +173,7 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
     }
     let (mut accepted, mut failure) = (Vec::new(), None::<anyhow::Error>);
     for name in names {
-        match client.test_recipient(&name).await {
+        match test_one(client, &name).await {
             Ok(()) => accepted.push(name),
             Err(error) => failure.replace(error.into()).iter().for_each(|earlier| output::report(earlier, None)),
         }
@@ -136,15 +183,33 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
     failure.map_or(Ok(()), Err)
 }
 
+/// Tests a recipient, and waits for as long as the leader waits for its server.
+async fn test_one(client: &Client, name: &RecipientName) -> Result<(), ClientError> {
+    let mut is_noted = false;
+    loop {
+        match client.test_recipient(name).await {
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unknown => {
+                if !std::mem::replace(&mut is_noted, true) {
+                    output::note(&output::clean(&fault.message));
+                }
+                tokio::time::sleep(TEST_POLL_WAIT).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
 fn table(recipients: &[RecipientView]) -> String {
     if recipients.is_empty() {
         return "no recipients: add one with `blixard notify add`\n".to_owned();
     }
     let mut table = Table::new(&["NAME", "KIND", "ADDRESS", "TOPICS", "WAITING", "FAILURE"]);
-    for RecipientView { name, kind, address, topics, waiting, failure } in recipients {
+    for RecipientView { name, kind, format, address, topics, waiting, failure } in recipients {
         let words = topics.iter().map(|topic| topic.word());
         let topics = if topics.len() == Topic::ALL.len() { "all".to_owned() } else { output::list(words) };
-        table.row([name, &kind.word(), address, &topics, waiting, &failure.as_deref().unwrap_or_default()]);
+        let format = format.as_ref().filter(|format| *format != WebhookFormat::Json.word());
+        let kind = format.map_or_else(|| kind.word().to_owned(), |format| format!("{} ({format})", kind.word()));
+        table.row([name, &kind, address, &topics, waiting, &failure.as_deref().unwrap_or_default()]);
     }
     table.render()
 }

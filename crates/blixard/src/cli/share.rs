@@ -24,7 +24,7 @@ pub(super) struct Share {
     /// The file or folder to share. It is copied to the node, so you can change or remove it afterwards.
     #[arg(value_name = "PATH", required_unless_present_any = ["list", "stop"], conflicts_with_all = ["list", "stop"])]
     path: Option<PathBuf>,
-    /// Stop sharing after this time, as in 30m, 24h or 7d. `unlimited`: share until it is stopped.
+    /// Stop sharing after this time, as in 30m, 7d or 2030-05-01. `unlimited`: share until it is stopped.
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = values::ttl, conflicts_with_all = ["list", "stop"])]
     expires: Ttl,
     /// Set the name that `blixard fetch` gives the copy. Default: the file's own name.

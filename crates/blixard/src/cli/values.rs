@@ -1,11 +1,13 @@
 //! Parsers for values on the command line: sizes, durations, labels and others. Each error shows a correct value.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use blixard_api::Target;
 use blixard_core::{NodeId, RestartPolicy};
 use blixard_node::transport::{Domain, Ticket};
+
+use super::times;
 
 /// Word for "no limit", for all limits that can be removed.
 const UNLIMITED: &str = "unlimited";
@@ -64,7 +66,7 @@ pub(super) fn domain(text: &str) -> Result<Domain, String> {
     text.parse().map_err(|error: anyhow::Error| error.to_string())
 }
 
-/// Parses a ticket. Drops white space that was copied with it.
+/// Parses a ticket. Drops the quotes and line breaks that were copied with it.
 pub(super) fn ticket(text: &str) -> Result<String, String> {
     text.parse::<Ticket>().map(|ticket| ticket.to_string()).map_err(|error| error.to_string())
 }
@@ -106,15 +108,19 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         .map_err(|_| "expected a number with a unit, such as 500ms, 30s, 5m or 1h".to_owned())
 }
 
-/// Parses the lifetime of a ticket.
+/// Parses the lifetime of a ticket: a duration, or the time at which it ends.
 pub(super) fn ttl(text: &str) -> Result<Ttl, String> {
     if text == UNLIMITED {
         return Ok(Ttl(None));
     }
+    if let Some(end) = times::parse(text) {
+        let ttl = end.duration_since(SystemTime::now()).map_err(|_| "that time has passed".to_owned())?;
+        return Ok(Ttl(Some(Duration::from_secs(ttl.as_secs() + 1))));
+    }
     match duration(text) {
         Ok(Duration::ZERO) => Err("the time must be longer than 0s".to_owned()),
         Ok(ttl) => Ok(Ttl(Some(ttl))),
-        Err(error) => Err(format!("{error}, or {UNLIMITED}")),
+        Err(error) => Err(format!("{error}, a time such as \"2030-05-01 14:00\", or {UNLIMITED}")),
     }
 }
 

@@ -19,8 +19,9 @@ esac
 fn the_log_has_what_only_the_journal_knows() {
     let env = TestEnv::new();
     let now_us = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros().to_string();
+    let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let entry = |number: u8, transport, source, priority, message: Value| {
-        let entry = json!({ "__CURSOR": format!("c{number}"), "__REALTIME_TIMESTAMP": now_us, "PRIORITY": priority,
+        let entry = json!({ "_MACHINE_ID": machine_id.trim(), "__CURSOR": format!("c{number}"), "__REALTIME_TIMESTAMP": now_us, "PRIORITY": priority,
             "_TRANSPORT": transport, "SYSLOG_IDENTIFIER": source, "MESSAGE": message });
         format!("{entry}\n")
     };
@@ -29,6 +30,9 @@ fn the_log_has_what_only_the_journal_knows() {
         entry(2, "stdout", "blixard", "6", json!(r#"{"timestamp":"2026-01-02T03:04:05Z","level":"INFO"}"#)),
         entry(3, "stdout", "blixard", "6", json!("thread 'main' panicked at src/main.rs")),
         entry(4, "kernel", "kernel", "3", json!(b"Out of memory: Killed process \xff")),
+        json!({ "_MACHINE_ID": "f".repeat(32), "__REALTIME_TIMESTAMP": now_us, "MESSAGE": "of another host" })
+            .to_string()
+            + "\n",
         "no JSON\n".to_owned(),
         entry(5, "journal", "systemd", "4", json!("Failed with result 'oom-kill'.")),
     ];

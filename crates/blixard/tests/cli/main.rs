@@ -16,6 +16,7 @@ mod journal;
 mod node_dashboard;
 mod nodes;
 mod output;
+mod pasted;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
@@ -12,20 +13,32 @@ pub(crate) struct Request {
     /// Headers by their names in lower case.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: Vec<u8>,
+    pub(crate) at: Instant,
 }
+
+/// Status line, which further headers may follow, and body of an answer.
+pub(crate) type Answer = (&'static str, String);
+/// Function that answers a request. It also gets the number of earlier requests for that path.
+type Rules = dyn Fn(&Request, usize) -> Answer + Send + Sync;
 
 #[derive(Clone)]
 pub(crate) struct HttpServer {
     pub(crate) url: String,
     requests: Arc<Mutex<Vec<Request>>>,
     is_failing: Arc<AtomicBool>,
+    rules: Arc<Rules>,
 }
 
 impl HttpServer {
+    /// Starts a server that accepts everything.
     pub(crate) fn start() -> Self {
+        Self::with_rules(|_, _| ("200 OK", String::new()))
+    }
+
+    pub(crate) fn with_rules(rules: impl Fn(&Request, usize) -> Answer + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let server = Self { url, requests: Arc::default(), is_failing: Arc::default() };
+        let server = Self { url, requests: Arc::default(), is_failing: Arc::default(), rules: Arc::new(rules) };
         let serving = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -41,7 +54,7 @@ impl HttpServer {
         self.is_failing.store(is_failing, Ordering::Relaxed);
     }
 
-    /// Returns the accepted POST requests for a path, oldest first.
+    /// Returns the recorded POST requests for a path, oldest first.
     pub(crate) fn posts(&self, path: &str) -> Vec<Request> {
         self.requests.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
     }
@@ -55,11 +68,14 @@ impl HttpServer {
         let headers: BTreeMap<String, String> = lines.map_while(header).collect();
         let mut body = vec![0; headers.get("content-length")?.parse().ok()?];
         reader.read_exact(&mut body).ok()?;
-        let is_failing = self.is_failing.load(Ordering::Relaxed);
-        if !is_failing {
-            self.requests.lock().unwrap().push(Request { path, headers, body });
-        }
-        let status = if is_failing { "503 Service Unavailable" } else { "200 OK" };
-        write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").ok()
+
+        let (status, body) = if self.is_failing.load(Ordering::Relaxed) {
+            ("503 Service Unavailable", String::new())
+        } else {
+            let (earlier, request) = (self.posts(&path).len(), Request { path, headers, body, at: Instant::now() });
+            self.requests.lock().unwrap().push(request.clone());
+            (self.rules)(&request, earlier)
+        };
+        write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()).ok()
     }
 }

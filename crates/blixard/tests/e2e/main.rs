@@ -28,12 +28,14 @@ mod lazy;
 mod lifecycle;
 mod local_discovery;
 mod logs;
+mod mail_server;
 mod mobility;
 mod nat;
 mod network_settings;
 mod notifications;
 mod observability;
 mod openmetrics;
+mod outside_services;
 mod partition;
 mod port_mapping;
 #[path = "../program/mod.rs"]

@@ -1,55 +1,30 @@
 //! Notifications of the real binary, to servers that record them.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
 use crate::http_server::HttpServer;
+use crate::mail_server::MailServer;
 use crate::program::eventually;
-
-/// Starts an SMTP server that accepts everything. Returns its address, and all lines that it has received.
-fn mail_server() -> (String, Arc<Mutex<String>>) {
-    let (listener, received) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::<Mutex<String>>::default());
-    let (address, kept) = (listener.local_addr().unwrap().to_string(), received.clone());
-    let converse = move |stream: TcpStream| {
-        let (mut answers, mut is_in_data) = (&stream, false);
-        answers.write_all(b"220 test\r\n")?;
-        for line in BufReader::new(&stream).lines() {
-            let line = line?;
-            *kept.lock().unwrap() += &format!("{line}\n");
-            is_in_data = if is_in_data { line != "." } else { line == "DATA" };
-            match (is_in_data, line.as_str()) {
-                (true, "DATA") => answers.write_all(b"354 continue\r\n")?,
-                (true, _) => {}
-                (false, _) => answers.write_all(b"250 ok\r\n")?,
-            }
-        }
-        std::io::Result::Ok(())
-    };
-    std::thread::spawn(move || listener.incoming().map_while(Result::ok).for_each(|stream| drop(converse(stream))));
-    (address, received)
-}
 
 #[test]
 fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
     let mut cluster = Cluster::planned(Plan::fake(3));
     let disk = SmallDisk::mount(&cluster.data_dir(3));
     cluster = cluster.started();
-    let (server, (mail_address, mail)) = (HttpServer::start(), mail_server());
+    let (server, mail) = (HttpServer::start(), MailServer::start("127.0.0.1", |_| None));
     let add = |kind: &str, url: String, more: &[&str]| cluster.run(2, &[&["notify", "add", kind, &url], more].concat());
     add("webhook", format!("{}/hook/secret", server.url), &[]).ends_with(0);
     add("webhook", format!("{}/other", server.url), &[]).ends_with(6);
     add("ntfy", format!("{}/vms", server.url), &["--on", "quorum-thin"]).ends_with(0);
-    let email = format!("smtp://{mail_address}?from=vms@example.org&to=ops@example.org");
+    let email = format!("smtp://{}?from=vms@example.org&to=ops@example.org", mail.address);
     add("email", format!("{email}&tls=none"), &["--on", "disk-full,node-lost"]).ends_with(0);
     // A forwarded request fails if the leader changes meanwhile.
     eventually("the tests to be accepted", || (cluster.run(2, &["notify", "test"]).code == 0).then_some(()));
-    assert!(mail.lock().unwrap().contains("RCPT TO:<ops@example.org>\n"));
+    assert!(!mail.inbox("ops@example.org").is_empty());
     assert!(server.posts("/vms")[0].body.starts_with(b"this is a test from node "));
 
     // This mail server offers no encryption.
@@ -61,7 +36,9 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
     // The leader cannot deliver a notification, and dies.
     server.set_failing(true);
     disk.fill(15 << 20);
-    eventually("an email", || mail.lock().unwrap().contains("the disk of node 3 is nearly full").then_some(()));
+    eventually("an email", || {
+        mail.inbox("ops@example.org").concat().contains("the disk of node 3 is nearly full").then_some(())
+    });
     let webhook = |cluster: &Cluster, id| {
         cluster.ask(id, &["notify", "list"])?.as_array()?.iter().find(|it| it["name"] == "webhook").cloned()
     };

@@ -5,19 +5,23 @@ use blixard_api::{Fault, FaultKind, RecipientView};
 use blixard_core::{Change, Recipient, RecipientName, Rejection};
 
 use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use crate::notify::Destination;
+use crate::notify::{Destination, TestOutcome};
 
 /// Lists the recipients. The leader answers, because only it knows why deliveries fail.
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<RecipientView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let notifications = server.inner.raft.read(|state| state.notifications.clone());
-    let view = |(name, (recipient, _)): (&RecipientName, &(Recipient, u64))| RecipientView {
-        name: name.clone(),
-        kind: recipient.kind,
-        address: Destination::parse(recipient).map(|parsed| parsed.shown()).unwrap_or_default(),
-        topics: recipient.topics.clone(),
-        waiting: notifications.waiting_for(name).count(),
-        failure: server.inner.notifier.failure(name),
+    let view = |(name, (recipient, _)): (&RecipientName, &(Recipient, u64))| {
+        let destination = Destination::parse(recipient).ok();
+        RecipientView {
+            name: name.clone(),
+            kind: recipient.kind,
+            format: destination.as_ref().and_then(Destination::format).map(str::to_owned),
+            address: destination.map(|destination| destination.addresses().join(", ")).unwrap_or_default(),
+            topics: recipient.topics.clone(),
+            waiting: notifications.waiting_for(name).count(),
+            failure: server.inner.notifier.failure(name),
+        }
     };
     Ok(Json(notifications.recipients.iter().map(view).collect()))
 }
@@ -41,13 +45,21 @@ pub(super) async fn remove(
     Ok(Json(()))
 }
 
-/// Sends a test message from the leader, which also sends the notifications.
+/// Sends a test message from the leader, which also sends the notifications. While a slow server has not answered, the
+/// outcome is unknown, and a repeated request waits for the same message.
 pub(super) async fn test(State(server): State<Server>, Path(name): Path<RecipientName>) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let recipient = server.inner.raft.read(|state| state.notifications.recipients.get(&name).cloned());
     let (recipient, _) = recipient.ok_or_else(|| Rejection::UnknownRecipient(name.clone()))?;
-    server.inner.notifier.test(&recipient).await.map_err(|error| {
-        Fault::new(FaultKind::Conflict, format!("node {} failed to send to {name}: {error:#}", server.inner.me))
-    })?;
-    Ok(Json(()))
+
+    let (me, outcome) = (server.inner.me, server.inner.notifier.test(&name, &recipient).await);
+    match outcome.unwrap_or_else(|error| TestOutcome::Failed(format!("{error:#}"))) {
+        TestOutcome::Accepted => Ok(Json(())),
+        TestOutcome::Failed(reason) => {
+            Err(Fault::new(FaultKind::Conflict, format!("node {me} failed to send to {name}: {reason}")))
+        }
+        TestOutcome::Running => {
+            Err(Fault::new(FaultKind::Unknown, format!("node {me} is still waiting for the server of {name}")))
+        }
+    }
 }

@@ -154,11 +154,8 @@ impl ContextFile {
         let mut text = String::new();
         file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
         ensure!(text.len() as u64 <= FILE_BYTES_MAX, "it is larger than {} MiB", FILE_BYTES_MAX >> 20);
-        let contexts: Contexts = toml::from_str(&text).map_err(|error| {
-            // The error's own text has several lines with a drawing. Errors of this program take one line.
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            anyhow::anyhow!("line {}: {}", before.matches('\n').count() + 1, error.message())
-        })?;
+        let invalid = |error| anyhow::anyhow!(blixard_node::config::describe_syntax_error(&text, &error));
+        let contexts: Contexts = toml::from_str(&text).map_err(invalid)?;
         for (name, entry) in &contexts.contexts {
             ensure!(!entry.nodes.is_empty(), "context {name} names no node");
             for node in &entry.nodes {

@@ -17,8 +17,8 @@ use clap::{Args, Subcommand};
 
 use super::connect::NodeAddress;
 use super::output::{self, Output, unix_ms};
-use super::values;
 use super::vm::plain_text;
+use super::{times, values};
 use crate::failure::{Exit, Failure};
 use merge::Merge;
 use source::NodeLine;
@@ -64,8 +64,9 @@ struct Selection {
     /// Only the console of this vm, and lines of nodes about it.
     #[arg(long, value_name = "NAME")]
     vm: Option<VmName>,
-    /// Only lines since this long ago, as 30m, or since this time in UTC, as "2026-05-01 14:00".
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = since)]
+    /// Only lines since this long ago, as 30m, or since this time, as "2026-05-01 14:00". A time is local unless it has
+    /// an offset, as in 2026-05-01T14:00Z or 2026-05-01T14:00+02:00.
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = since, allow_hyphen_values = true)]
     since: UnixMs,
     /// Only lines of this level or a higher one: trace, debug, info, warn or error.
     #[arg(long, value_name = "LEVEL", value_parser = level)]
@@ -76,15 +77,19 @@ struct Selection {
 }
 
 fn since(text: &str) -> Result<UnixMs, String> {
-    let text = text.trim();
-    if !text.contains('-') {
-        let ago = values::duration(text.trim_end_matches("ago"))?;
-        return Ok(SystemTime::now().checked_sub(ago).map_or(UnixMs(0), unix_ms));
+    if let Some(time) = times::parse(text) {
+        return Ok(unix_ms(time));
     }
-    // A date alone, or a time without seconds, gets the missing zeros.
-    let completed = ["", ":00", " 00:00:00"].map(|zeros| format!("{text}{zeros}"));
-    let time = completed.iter().find_map(|text| humantime::parse_rfc3339_weak(text).ok());
-    time.map(unix_ms).ok_or_else(|| "expected a duration such as 30m, or a time in UTC such as 2026-05-01 14:00".into())
+
+    // journalctl takes "-1h" and "1h ago".
+    let ago = text.trim().trim_start_matches('-').trim_end_matches("ago");
+    if ago.contains(['-', ':']) {
+        return Err(
+            "expected a time such as \"2026-05-01 14:00\"; write a zone as Z or as an offset such as +02:00".into()
+        );
+    }
+    let ago = values::duration(ago).map_err(|error| format!("{error}, or a time such as \"2026-05-01 14:00\""))?;
+    Ok(SystemTime::now().checked_sub(ago).map_or(UnixMs(0), unix_ms))
 }
 
 fn level(text: &str) -> Result<LogLevel, String> {
@@ -102,6 +107,11 @@ fn text(text: &str) -> Result<String, String> {
 
 impl Selection {
     async fn open<'a>(&'a self, client: &'a Client, follows: bool) -> anyhow::Result<Merge<'a>> {
+        if self.since > unix_ms(SystemTime::now()) {
+            let since = humantime::format_rfc3339_seconds(blixard_node::system_time(self.since));
+            output::note(&format!("note: --since is {since}, which is in the future; add Z to a time in UTC"));
+        }
+
         let mut search = LogSearch::default();
         (search.level, search.vm, search.text) = (self.level, self.vm.clone(), self.grep.clone());
         Merge::open(client, &self.nodes, (search, self.since), follows).await
@@ -182,12 +192,12 @@ mod tests {
 
     #[test]
     fn times_are_read_as_people_write_them() {
-        for text in ["2023-11-14T22:13:00Z", "2023-11-14 22:13:00", " 2023-11-14 22:13"] {
-            assert_eq!(since(text), Ok(UnixMs(1_699_999_980_000)), "{text}");
+        assert_eq!(since("2023-11-15T00:13:00+02:00"), Ok(UnixMs(1_699_999_980_000)));
+        for text in ["200years ago", "-200years", "1900-01-01"] {
+            assert_eq!(since(text), Ok(UnixMs(0)), "{text}");
         }
-        assert_eq!(since("2023-11-14"), Ok(UnixMs(1_699_920_000_000)));
-        assert_eq!(since("200years ago"), Ok(UnixMs(0)));
-        assert!(since("14-11-2023").is_err() && since("5").is_err() && since("2023-11-14T22:13:00+02:00").is_err());
+        assert!(since("14-11-2023").is_err() && since("5").is_err());
+        assert!(since("2023-11-14 22:13 CET").is_err_and(|error| error.contains("+02:00")));
     }
 
     #[test]

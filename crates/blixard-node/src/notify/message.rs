@@ -1,0 +1,68 @@
+//! Content of a notification or a test, and the ways in which its delivery can fail.
+
+use std::time::Duration;
+
+use blixard_core::{ClusterId, NodeId, Notification, UnixMs, VmName};
+use serde::Serialize;
+
+use crate::outbound;
+
+/// Content of a notification or a test. A webhook of the format `json` gets it as it is.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Message {
+    /// Equal in each repetition of a notification.
+    pub(super) id: String,
+    cluster: ClusterId,
+    pub(super) at: String,
+    topic: &'static str,
+    pub(super) resolved: bool,
+    node: Option<NodeId>,
+    vm: Option<VmName>,
+    pub(super) text: String,
+}
+
+impl Message {
+    pub(super) fn of(cluster: ClusterId, notification: Notification) -> Self {
+        let Notification { number, at, topic, resolved, node, vm, text } = notification;
+        let (id, at) = (format!("{}-{number}", cluster.short()), outbound::rfc3339(at));
+        Self { id, cluster, at, topic: topic.word(), resolved, node, vm, text }
+    }
+
+    pub(super) fn test(cluster: ClusterId, leader: NodeId, at: UnixMs) -> Self {
+        let (id, text) = (format!("{}-test-{}", cluster.short(), at.0), format!("this is a test from node {leader}"));
+        let at = outbound::rfc3339(at);
+        Self { id, cluster, at, topic: "test", resolved: false, node: Some(leader), vm: None, text }
+    }
+
+    /// Returns a title that names the cluster. It has no text of users, so it is safe in a header.
+    pub(super) fn title(&self) -> String {
+        format!("Blixard {}: {}{}", self.cluster.short(), self.topic, if self.resolved { " resolved" } else { "" })
+    }
+}
+
+/// Failure to deliver a message to one address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SendError {
+    /// The cause, without secrets.
+    pub(super) reason: String,
+    pub(super) retry: Retry,
+    /// Wait that the service asks for.
+    pub(super) retry_after: Option<Duration>,
+}
+
+/// Tells whether another attempt can succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retry {
+    /// The service is unreachable or busy.
+    Always,
+    /// The address or its secret seems wrong. But proxies answer the same while the service behind them restarts.
+    Briefly,
+    /// The service will refuse this message again.
+    Never,
+}
+
+impl SendError {
+    pub(super) fn new(reason: String, retry: Retry) -> Self {
+        Self { reason, retry, retry_after: None }
+    }
+}
