@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use blixard_core::ClusterId;
 use iroh::dns::{Builder, DnsResolver, NameserverConfig};
 
-use super::{PeerAddress, Ticket};
+use super::{PeerAddress, Ticket, is_private};
 
 /// Prefix of a name that is looked up in DNS.
 const PREFIX: &str = "dns:";
@@ -116,21 +116,10 @@ impl Domain {
     }
 }
 
-/// Returns true for an address that can be reached from everywhere.
-fn is_public(address: &SocketAddr) -> bool {
-    match address.ip().to_canonical() {
-        IpAddr::V4(ip) => {
-            // Addresses that providers use behind their own NAT are not public either.
-            let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0b1100_0000 == 64;
-            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared)
-        }
-        IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
-    }
-}
-
 /// Returns the value of a node's TXT record, with as many addresses as fit. If the node has public addresses, the
 /// others are left out: strangers need not know them.
 pub fn dns_record(cluster: ClusterId, mut node: PeerAddress) -> String {
+    let is_public = |address: &SocketAddr| !is_private(address.ip());
     if node.addresses.iter().any(is_public) {
         node.addresses.retain(is_public);
     }

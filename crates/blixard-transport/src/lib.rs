@@ -9,6 +9,7 @@
 //! stops last: closing the endpoint notifies every peer at once, so that none has to wait for a timeout.
 
 mod access;
+mod address_ranges;
 mod congestion;
 mod connection_slots;
 mod connections;
@@ -47,6 +48,7 @@ use iroh::endpoint::{BindOpts, PortmapperConfig, presets};
 use iroh::{Endpoint, EndpointAddr, NetReportConfig, RelayMap, RelayMode, TransportAddr};
 
 pub use access::{AccessList, REFUSED};
+pub use address_ranges::is_private;
 pub use blixard_runtime::private_file::write_private;
 pub use connection_slots::BUSY;
 pub use dial::{ConnectError, no_room, refusal};
@@ -71,7 +73,6 @@ use mapping::Mapping;
 use neighbours::Neighbours;
 use observed::ObservedAddresses;
 pub use observed::address_of_peer;
-pub use path::is_private;
 use relay::Relays;
 use serving::{Acceptor, Hook};
 pub use survey::{Candidate, RelaySeen, Survey};

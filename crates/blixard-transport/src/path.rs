@@ -8,6 +8,8 @@ use iroh::TransportAddr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::address_ranges::is_of_a_site;
+
 /// Files with the kernel's routes, one per line: IPv4, then IPv6.
 const ROUTES: [&str; 2] = ["/proc/net/route", "/proc/net/ipv6_route"];
 /// Maximum bytes read of each file. A host with more routes is an internet router, and its first routes are enough.
@@ -132,19 +134,6 @@ pub(super) fn devices_with_router() -> HashSet<String> {
         (router.bytes().any(|digit| digit != b'0') && router != "Gateway").then(|| device.to_owned())
     });
     devices.collect()
-}
-
-/// Returns true for an address that can be reached only from its own site or host.
-pub fn is_private(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(v4) => is_of_a_site(v4) || v4.is_loopback(),
-        IpAddr::V6(v6) => v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_loopback(),
-    }
-}
-
-fn is_of_a_site(v4: Ipv4Addr) -> bool {
-    // The last range belongs to providers, which use it behind their own NAT.
-    v4.is_private() || v4.is_link_local() || (v4.octets()[0] == 100 && v4.octets()[1] & 0xc0 == 64)
 }
 
 fn contains(route: &Route, ip: IpAddr) -> bool {

@@ -10,7 +10,8 @@ use blixard_core::{EndpointId, UnixMs};
 use iroh::endpoint::{PathId, PathStats};
 
 use super::connections::DialFailure;
-use super::path::{PathKind, is_private};
+use super::is_private;
+use super::path::PathKind;
 use super::{Connection, Transport};
 use blixard_runtime::clock;
 

@@ -1,5 +1,6 @@
 //! Checks of the network: this host's own connection, and the paths to the other nodes.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use blixard_core::NodeId;
@@ -124,7 +125,7 @@ impl Net {
 
     fn nat(&self) -> Finding {
         let Survey { seen, has_many_ports, own, .. } = &self.survey;
-        let port = own.first().map_or(0, std::net::SocketAddr::port);
+        let port = own.first().map_or(0, SocketAddr::port);
         match (seen.first(), has_many_ports) {
             (_, true) if self.has_open_port() => Finding::ok(
                 "nat",
@@ -140,6 +141,13 @@ impl Net {
                 format!(
                     "this host is behind a NAT that keeps its port, and is seen at {outside}: others reach it directly"
                 ),
+            ),
+            (None, false) if !self.peers.iter().any(Peer::is_direct) => {
+                Finding::ok("nat", "NAT was not tested: no other node is reached directly")
+            }
+            (None, false) if own.iter().all(|address| is_private(address.ip())) => Finding::ok(
+                "nat",
+                "other nodes see this host at its own address, which is not public: there is no NAT between them",
             ),
             (None, false) => Finding::ok("nat", "other nodes see this host at its own address: there is no NAT"),
         }
@@ -164,8 +172,7 @@ impl Net {
     }
 
     fn ipv6(&self) -> Finding {
-        let is_public = |address: &&std::net::SocketAddr| address.is_ipv6() && !is_private(address.ip());
-        match self.survey.own.iter().find(is_public) {
+        match self.survey.own.iter().find(|address| is_public_ipv6(address.ip())) {
             Some(address) => Finding::ok("ipv6", format!("this host has a public IPv6 address: {}", address.ip())),
             None => {
                 Finding::ok("ipv6", "this host has no public IPv6 address; with one, peers could reach it without NAT")
@@ -238,6 +245,14 @@ impl Net {
             ),
         })
     }
+}
+
+/// Returns true for an IPv6 address that the internet routes. The transport treats the ranges for documentation like
+/// public ones, because test networks use them so.
+fn is_public_ipv6(ip: IpAddr) -> bool {
+    let IpAddr::V6(v6) = ip.to_canonical() else { return false };
+    let is_for_documentation = matches!(v6.segments(), [0x2001, 0xdb8, ..] | [0x3fff, 0..0x1000, ..]);
+    !is_private(ip) && !is_for_documentation
 }
 
 #[cfg(test)]
@@ -324,6 +339,29 @@ mod tests {
         );
         assert_eq!(says(&[(3_600_000, 1)]).0, Failure);
         assert!(says(&[(0, 1), (7_000, 1)]).1.starts_with("the clock of node 3 is 7 s ahead"), "two of three agree");
+    }
+
+    fn with_own(address: &str, peers: Vec<Peer>) -> Net {
+        let own = vec![SocketAddr::new(address.parse().unwrap(), 7001)];
+        Net { survey: Survey { own, ..Survey::default() }, ..net(peers) }
+    }
+
+    #[test]
+    fn only_routed_ipv6_addresses_are_called_public() {
+        let is_called_public = |address| finding(&with_own(address, vec![]), "ipv6").1.contains("has a public");
+        for address in ["fec0::1", "fd00::1", "2001:db8::1", "3fff:fff::1", "::ffff:1.2.3.4", "1.2.3.4"] {
+            assert!(!is_called_public(address), "{address}");
+        }
+        assert!(is_called_public("2a00::1") && is_called_public("2001:db9::1"));
+    }
+
+    #[test]
+    fn the_absence_of_a_nat_is_claimed_only_as_far_as_it_was_seen() {
+        let says = |address, peers| finding(&with_own(address, peers), "nat").1;
+        assert!(says("10.0.2.15", vec![]).contains("not tested"));
+        assert!(says("10.0.2.15", vec![silent(2, false)]).contains("not tested"));
+        assert!(says("10.0.2.15", vec![peer(2)]).contains("not public"));
+        assert!(says("198.18.0.1", vec![peer(2)]).ends_with("there is no NAT"));
     }
 
     #[test]
