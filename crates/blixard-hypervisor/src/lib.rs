@@ -101,7 +101,7 @@ pub use driver::{
 };
 pub use equipment::{Equipment, GuestFacts, TunnelEnd};
 pub use fake::{FakeDriver, FakeScript};
-pub use host::{HostFacts, probe, probe_kvm, probe_limits};
+pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use observed::{Accelerator, Confinement, ExitReason, Limits, ObservedVm, Privileges, Running, VmState};
 pub use process::reexec;

@@ -33,4 +33,4 @@ pub use blixard_runtime::text::decode_text;
 pub use blixard_runtime::trace;
 pub use blixard_transport as transport;
 pub use logs::StoredLog;
-pub use node::{Asked, Ended, Finding, JoinPlan, Node, StartError, choose_node_id, explain_join};
+pub use node::{Asked, Ended, Finding, JoinPlan, Node, StartError, choose_node_id, explain_join, restore_limits};

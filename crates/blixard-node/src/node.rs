@@ -278,6 +278,14 @@ async fn become_ready(services: &Services, me: &ThisNode, user: &UserState) -> a
     Ok(registry)
 }
 
+/// Gives running guests the limits back that systemd deletes when it starts their node's service. A program calls this
+/// before anything that may wait or fail, such as [`Node::start`].
+pub fn restore_limits(config: &NodeConfig) {
+    if let Err(error) = blixard_hypervisor::restore_limits(&config.data_dir.join(VMS_DIR)) {
+        tracing::warn!(error, "failed to restore the limits of running VMs");
+    }
+}
+
 /// Returns the command that starts a guard.
 fn guard_command() -> anyhow::Result<Vec<OsString>> {
     let this = std::env::current_exe().context("find the path of this program, which also runs the guards of vms")?;

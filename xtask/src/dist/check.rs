@@ -24,8 +24,9 @@ const CONTENTS: &[(&str, &str)] = &[
 /// Highest exposure of the service in tenths, as systemd calculates it; 100 means no confinement. Most of the current
 /// value comes from being root with access to devices and the network. The limit detects further permissions.
 const EXPOSURE_TENTHS_MAX: u32 = 42;
-/// First version of systemd that supports `DelegateSubgroup=`. Older versions ignore it.
-const SUBGROUPS_SINCE: u32 = 254;
+/// Settings of the unit that older versions of systemd ignore, and the first version that has them.
+const NEW_SETTINGS: [&str; 3] = ["DelegateSubgroup=", "RestartSteps=", "RestartMaxDelaySec="];
+const NEW_SETTINGS_SINCE: u32 = 254;
 
 /// Checks the list of files.
 pub(super) fn contents(package: &Path) -> Result<()> {
@@ -121,8 +122,10 @@ pub(super) fn unit(unit: &Path, binary: &Path, dir: &Path) -> Result<()> {
     let text = text.replace("ExecStart=/usr/bin/blixard", &format!("ExecStart={}", binary.display()));
     let version = process::text(Command::new("systemd-analyze").arg("--version"))?;
     let version = version.split_whitespace().nth(1).and_then(|word| word.split('.').next()?.parse::<u32>().ok());
-    // An older systemd would ignore this line on a host, but `systemd-analyze verify` reports it as an error.
-    let is_known = |line: &&str| version >= Some(SUBGROUPS_SINCE) || !line.starts_with("DelegateSubgroup=");
+    // An older systemd would ignore these lines on a host, but `systemd-analyze verify` reports them as errors.
+    let is_known = |line: &&str| {
+        version >= Some(NEW_SETTINGS_SINCE) || !NEW_SETTINGS.iter().any(|setting| line.starts_with(setting))
+    };
     let copy = dir.join("blixard.service");
     fs::write(&copy, text.lines().filter(is_known).map(|line| format!("{line}\n")).collect::<String>())?;
     let verify = Command::new("systemd-analyze")

@@ -1,12 +1,20 @@
 //! Limits memory and processors with control groups (version 2), where this process may create groups.
 //!
-//! Each vm has a group, `blixard-vm-<id>`, for its guard and hypervisor. Its parent is the group from the settings, or
-//! else the parent of this process's own group, if systemd has delegated that (`Delegate=yes` with
-//! `DelegateSubgroup=`). Without such a parent there are no limits, and the vm's state reports that.
+//! Each VM has a group, `blixard-vm-<id>`, for its guard and hypervisor. Its parent is the group from the settings, or
+//! else the group that systemd has delegated to this process's service (`Delegate=yes`). Without such a parent there
+//! are no limits, and the VM's state reports that.
+//!
+//! ```text
+//! blixard.service          delegated; must have no processes, or the kernel refuses limits below it
+//! ├── node                 this process: placed by `DelegateSubgroup=`, or it moves there before systemd 254
+//! └── blixard-vm-<id>      a guard and its hypervisor
+//! ```
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
 
 use crate::observed::Limits;
 use crate::spec::LaunchSpec;
@@ -19,6 +27,10 @@ const OVERHEAD_MIB: u64 = 256;
 const PAGE_TABLES_PART: u64 = 256;
 /// Period of the processor limit in microseconds, the same as the kernel's default.
 const PERIOD_US: u64 = 100_000;
+/// Group for the processes of the service that belong to no VM. The packaged unit has the same `DelegateSubgroup=`.
+const NODE_GROUP: &str = "node";
+/// Most passes over the processes of a group. A pass misses those that are forked while it runs.
+const MOVE_PASSES_MAX: usize = 10;
 
 /// Creates the vm's group with its limits, or returns the reason why there is none.
 pub(crate) fn create(parent: Option<&Path>, spec: &LaunchSpec) -> Result<PathBuf, String> {
@@ -30,7 +42,7 @@ pub(crate) fn create(parent: Option<&Path>, spec: &LaunchSpec) -> Result<PathBuf
 }
 
 /// Fails with the reason when limits cannot be set below this group.
-pub(super) fn check_controllers(parent: &Path) -> Result<(), String> {
+fn check_controllers(parent: &Path) -> Result<(), String> {
     let available = fs::read_to_string(parent.join("cgroup.controllers"))
         .map_err(|_| format!("{} is not a version 2 control group", parent.display()))?;
     for controller in ["cpu", "memory"] {
@@ -41,11 +53,41 @@ pub(super) fn check_controllers(parent: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn create_below(parent: &Path, spec: &LaunchSpec) -> Result<PathBuf, String> {
-    let context = |doing: String| move |error: io::Error| format!("{doing}: {error}");
+/// Makes limits available to the groups below `parent`, or returns the reason why it cannot.
+pub(super) fn enable_controllers(parent: &Path) -> Result<(), String> {
     check_controllers(parent)?;
+    if is_main_process() && own_group().is_ok_and(|(_, own)| own == parent) {
+        move_processes_down(parent)
+            .map_err(|error| format!("move the node to {}: {error}", parent.join(NODE_GROUP).display()))?;
+    }
     fs::write(parent.join("cgroup.subtree_control"), "+cpu +memory")
-        .map_err(context(format!("enable limits below {}", parent.display())))?;
+        .map_err(|error| format!("enable limits below {}: {error}", parent.display()))
+}
+
+/// Moves all processes of a service's group into its subgroup for the node. Besides this process and its children, they
+/// may be guests that started without limits and have outlived an earlier node process.
+fn move_processes_down(group: &Path) -> io::Result<()> {
+    let subgroup = group.join(NODE_GROUP);
+    fs::create_dir_all(&subgroup)?;
+
+    for _ in 0..MOVE_PASSES_MAX {
+        let processes = fs::read_to_string(group.join("cgroup.procs"))?;
+        if processes.is_empty() {
+            break;
+        }
+        for process in processes.lines() {
+            match fs::write(subgroup.join("cgroup.procs"), process) {
+                // The process has ended.
+                Err(error) if error.raw_os_error() == Some(Errno::ESRCH as i32) => {}
+                moved => moved?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn create_below(parent: &Path, spec: &LaunchSpec) -> Result<PathBuf, String> {
+    enable_controllers(parent)?;
     let path = parent.join(group_name(&spec.vm));
     match fs::create_dir(&path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -53,13 +95,23 @@ fn create_below(parent: &Path, spec: &LaunchSpec) -> Result<PathBuf, String> {
         }
         _ => {}
     }
+
     let memory_mib = spec.memory_mib + OVERHEAD_MIB + spec.memory_mib / PAGE_TABLES_PART;
-    fs::write(path.join("memory.max"), (memory_mib << 20).to_string()).map_err(context("limit memory".into()))?;
+    fs::write(path.join("memory.max"), (memory_mib << 20).to_string())
+        .map_err(|error| format!("limit memory: {error}"))?;
     // One more processor than the guest has, for its devices.
     let processors = u64::from(spec.vcpus) + 1;
     fs::write(path.join("cpu.max"), format!("{} {PERIOD_US}", processors * PERIOD_US))
-        .map_err(context("limit processors".into()))?;
+        .map_err(|error| format!("limit processors: {error}"))?;
     Ok(path)
+}
+
+/// Sets the limits of a VM's group again if it exists and has lost them.
+pub(super) fn restore(group: &Path, spec: &LaunchSpec) -> Result<(), String> {
+    match group.parent() {
+        Some(parent) if group.exists() && read_limits(group).is_err() => create_below(parent, spec).map(drop),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the limits of a process from its control group, or the reason why it has none.
@@ -111,8 +163,7 @@ fn own_group() -> Result<(PathBuf, PathBuf), String> {
 /// Returns the lowest memory limit in MiB of the control groups above the guests, if there is one.
 pub(super) fn memory_allowed_mib() -> Option<u64> {
     let (mount, own) = own_group().ok()?;
-    // Guests have groups beside this process's own, if a parent was delegated. Otherwise they run in this process's
-    // group.
+    // Without a delegated group, guests run in this process's group.
     memory_allowed_below(&mount, &delegated_parent().unwrap_or(own))
 }
 
@@ -123,14 +174,39 @@ fn memory_allowed_below(mount: &Path, group: &Path) -> Option<u64> {
     limits.min().map(|bytes| bytes >> 20)
 }
 
+/// Returns the group that systemd has delegated to this process's service.
 pub(super) fn delegated_parent() -> Result<PathBuf, String> {
     let (mount, own) = own_group()?;
+    // Any other process may share its group with programs that it must not move, as in a container or a CI runner.
+    let whole = Some(own.as_path()).filter(|_| is_main_process());
     let parent = own.parent().filter(|parent| parent.starts_with(&mount));
-    // A parent that was not delegated belongs to the service manager, even if root could write to it.
-    parent
-        .filter(|parent| is_delegated(parent))
-        .map(Path::to_owned)
-        .ok_or_else(|| "no control group was delegated to this process".to_owned())
+
+    // A group that was not delegated belongs to the service manager, even if root could write to it.
+    let delegated = whole.into_iter().chain(parent).find(|group| is_delegated(group));
+    delegated.map(Path::to_owned).ok_or_else(|| "no control group was delegated to this process".to_owned())
+}
+
+/// Returns true when systemd has started this very process for a service. Its children inherit the variable.
+fn is_main_process() -> bool {
+    std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
+}
+
+/// Returns the step that gives VMs limits, on a host where they have none.
+pub(super) fn advice() -> &'static str {
+    let has_controllers = own_group().is_ok_and(|(mount, _)| check_controllers(&mount).is_ok());
+    let is_delegated = delegated_parent().is_ok_and(|parent| check_controllers(&parent).is_ok());
+
+    if !has_controllers {
+        "boot the host with version 2 control groups and their cpu and memory controllers: remove \
+         `systemd.unified_cgroup_hierarchy=0` and `cgroup_disable=` from the kernel's command line; a container needs \
+         both controllers from its host"
+    } else if is_delegated {
+        "let the node write to its control group: its unit must not set ProtectControlGroups="
+    } else if is_main_process() {
+        "set Delegate=yes in the node's unit, and restart it; this needs systemd 251 or newer"
+    } else {
+        "run the node as the main process of a systemd service with Delegate=yes, as the package's blixard.service does"
+    }
 }
 
 fn cgroup2_mount(mountinfo: &str) -> Option<&str> {
@@ -170,6 +246,24 @@ mod tests {
         assert!(read_limits(&group).unwrap_err().contains("does not limit memory"));
         assert!(limits_of(std::process::id(), &group).unwrap_err().contains("not in its control group"));
         assert_eq!(fs::read_to_string(parent.path().join("cgroup.subtree_control")).unwrap(), "+cpu +memory");
+    }
+
+    #[test]
+    fn only_lost_limits_of_existing_groups_are_restored() {
+        let parent = tempfile::tempdir().unwrap();
+        fs::write(parent.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
+        let (spec, group) = (sample(), parent.path().join(group_name(&sample().vm)));
+        restore(&group, &spec).unwrap();
+        assert!(!group.exists(), "a VM that does not run got a group");
+
+        fs::create_dir(&group).unwrap();
+        restore(&group, &spec).unwrap();
+        assert_eq!(read_limits(&group), Ok(Limits { memory_mib: 513, processors: 3 }));
+
+        // While a guest grows, its limits are higher than its recorded size.
+        create_below(parent.path(), &LaunchSpec { vcpus: 4, ..sample() }).unwrap();
+        restore(&group, &spec).unwrap();
+        assert_eq!(read_limits(&group).unwrap().processors, 5);
     }
 
     #[test]

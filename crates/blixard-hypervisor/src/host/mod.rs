@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::folder::{read_record, write_record};
+use crate::folder::{Folder, read_record, write_record};
 use crate::identity::boot_id;
 
 /// Time for which a failed KVM test stays valid. The cause may pass, such as a lack of memory.
@@ -84,7 +84,29 @@ pub fn probe_kvm(guard_command: &[OsString]) -> Result<(), String> {
 
 /// Checks whether memory and processors of vms can be limited here, and returns the reason if they cannot.
 pub fn probe_limits() -> Result<(), String> {
-    cgroup::delegated_parent().and_then(|parent| cgroup::check_controllers(&parent))
+    cgroup::delegated_parent().and_then(|parent| cgroup::enable_controllers(&parent))
+}
+
+/// Returns the step that gives VMs limits, for a host on which [`probe_limits`] fails.
+pub fn limits_advice() -> &'static str {
+    cgroup::advice()
+}
+
+/// Sets the limits of the running VMs of a [`QemuDriver`](crate::QemuDriver) with this `root` again. systemd turns off
+/// the controllers below a service's group whenever it starts the service, which deletes all limits there.
+///
+/// # Errors
+/// Returns the reason of the first failure, after it has tried all VMs.
+pub fn restore_limits(root: &Path) -> Result<(), String> {
+    // A new node has no such folder. The driver reports folders and records that cannot be read.
+    let folders = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| Folder::new(entry.path()));
+    let limited = folders.filter_map(|folder| Some((folder.plan().ok()??.group.ok()?, folder.spec().ok()??)));
+
+    let mut restored = Ok(());
+    for (group, spec) in limited {
+        restored = restored.and(cgroup::restore(&group, &spec));
+    }
+    restored
 }
 
 fn memory_mib(meminfo: &str) -> Option<u64> {

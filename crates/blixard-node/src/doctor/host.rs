@@ -32,9 +32,9 @@ const OPEN_FILES_LOW: u64 = 4096;
 pub(crate) struct Host {
     /// Success if KVM runs guests, or the reason why not. `None` if no real guests are to run.
     pub(crate) kvm: Option<Result<(), String>>,
-    /// Success if the resources of vms can be limited, or the reason why not. `None` if no real guests are to run, or
-    /// no node was asked.
-    pub(crate) limits: Option<Result<(), String>>,
+    /// Success if the resources of VMs can be limited, or the reason why not, with advice. `None` if no real guests are
+    /// to run, or no node was asked.
+    pub(crate) limits: Option<Result<(), (String, &'static str)>>,
     /// 99th percentile of the disk's flush times.
     pub(crate) flush: Result<Duration, String>,
     /// Free bytes on the disk, and its size.
@@ -50,7 +50,9 @@ impl Host {
         let sizes = blixard_hypervisor::probe(data_dir);
         Self {
             kvm: guard.map(blixard_hypervisor::probe_kvm),
-            limits: guard.filter(|_| is_node).map(|_| blixard_hypervisor::probe_limits()),
+            limits: guard
+                .filter(|_| is_node)
+                .map(|_| blixard_hypervisor::probe_limits().map_err(|why| (why, blixard_hypervisor::limits_advice()))),
             flush: flush_time(data_dir).map_err(|error| error.to_string()),
             space: sizes.map(|host| (host.disk_free_bytes, host.disk_bytes)).map_err(|error| error.to_string()),
             open_files_max: is_node.then(|| getrlimit(Resource::RLIMIT_NOFILE).ok()).flatten().map(|(soft, _)| soft),
@@ -70,12 +72,10 @@ impl Host {
             ),
         }));
         found.extend(self.limits.as_ref().map(|limits| match limits {
-            Ok(()) => Finding::ok("limits", "memory and processors of vms are limited"),
-            Err(why) => Finding::warning(
-                "limits",
-                format!("memory and processors of vms are not limited: {why}"),
-                "run the node as its systemd service, which has a delegated control group",
-            ),
+            Ok(()) => Finding::ok("limits", "VMs that start here get limits for memory and processors"),
+            Err((why, advice)) => {
+                Finding::warning("limits", format!("memory and processors of VMs are not limited: {why}"), *advice)
+            }
         }));
         found.push(self.space_finding());
         found.push(self.flush_finding());
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(faults(&fine()), []);
         let broken = [
             (Host { kvm: Some(Err("open /dev/kvm: no such file".into())), ..fine() }, "kvm", Warning),
-            (Host { limits: Some(Err("no control group was delegated".into())), ..fine() }, "limits", Warning),
+            (Host { limits: Some(Err(("no control group".into(), "delegate one"))), ..fine() }, "limits", Warning),
             (Host { space: Ok((1 << 20, 400 << 20)), ..fine() }, "space", Failure),
             (Host { space: Ok((500 << 20, 400 << 30)), ..fine() }, "space", Warning),
             (Host { flush: Ok(Duration::from_millis(80)), ..fine() }, "disk", Warning),

@@ -1,11 +1,13 @@
 //! `blixard node`: runs a node in this process until a signal stops it.
 
+mod backoff;
+
 use anyhow::{Context, anyhow};
 use blixard_api::user::UserState;
 use blixard_core::{NodeId, Rejection};
 use blixard_node::config::NodeConfig;
 use blixard_node::transport::Registry;
-use blixard_node::{Ended, JoinRefusal, Node, StartError, choose_node_id};
+use blixard_node::{Ended, JoinRefusal, Node, StartError, choose_node_id, restore_limits};
 use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -13,7 +15,8 @@ use super::config::{self, NodeSettings};
 use super::log::{self, LogFormat};
 use super::output;
 use super::traces::Traces;
-use crate::failure::{Exit, Failure};
+use crate::failure::{Exit, Failure, exit_of};
+use backoff::StartBackoff;
 
 /// Arguments of `blixard node`.
 #[derive(Debug, Args)]
@@ -47,14 +50,44 @@ impl StopSignals {
 
 /// Runs the node.
 pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
+    let backoff = StartBackoff::of_this_service();
+    let result = run_until_ended(args, &backoff).await;
+
+    // The unit does not restart the node after these exit codes, so the next start is an operator's.
+    let exit = result.as_ref().map_or_else(exit_of, |()| Exit::Success);
+    if matches!(exit, Exit::Success | Exit::Usage | Exit::JoinRefused | Exit::ForeignData | Exit::Removed) {
+        backoff.reset();
+    }
+    result
+}
+
+/// Reads the settings and starts the log. Returns the settings, true if they name the node's number, and the traces.
+fn prepare(args: &NodeArgs) -> anyhow::Result<(NodeConfig, bool, Option<Traces>)> {
     let (config, has_id) = config::of_node(&args.settings)?;
     let endpoint = config.tracing.otlp_endpoint.as_deref();
     let name = if has_id { format!("node {}", config.id) } else { format!("node at {}", config.bind) };
-    // Dropping this value after the node has stopped sends the remaining spans.
     let traces = endpoint.map(|endpoint| Traces::start(endpoint, name)).transpose();
     let traces = traces.map_err(|error| Failure::usage(format!("{error:#}")))?;
     log::start(log::NODE_FILTER, args.log_format, traces.as_ref())?;
+
+    restore_limits(&config);
+    Ok((config, has_id, traces))
+}
+
+async fn run_until_ended(args: NodeArgs, backoff: &StartBackoff) -> anyhow::Result<()> {
     let mut signals = StopSignals::listen()?;
+    // A failure is returned only after the wait, or systemd would repeat it without one.
+    let prepared = prepare(&args);
+    tokio::select! {
+        () = backoff.wait() => {}
+        name = signals.received() => {
+            tracing::info!("{name} received before the node had started");
+            return Ok(());
+        }
+    }
+
+    // Dropping `traces` after the node has stopped sends the remaining spans.
+    let (config, has_id, traces) = prepared?;
     let (node, id) = tokio::select! {
         started = start(config, has_id, UserState::locate()?) => started.map_err(start_failure)?,
         // Joining waits for as long as the other nodes are unreachable. An aborted start leaves no more behind than a
@@ -67,6 +100,8 @@ pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
     if matches!(args.log_format, LogFormat::Pretty) {
         output::note(&next_steps(&node, id));
     }
+    tokio::spawn(backoff.clone().reset_when_stable());
+
     let ended = tokio::select! {
         ended = node.ended() => Some(ended),
         name = signals.received() => {
@@ -79,11 +114,13 @@ pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
         // A second signal means that the user does not want to wait for an orderly stop.
         name = signals.received() => tracing::warn!("{name} received while stopping: exiting at once"),
     }
+
     match ended {
         None => Ok(()),
         Some(Ended::Recovers) => {
             tracing::info!("restarting node {id} to finish the recovery of its cluster");
             drop(traces);
+            backoff.reset();
             // This replaces the current process, so a service manager does not notice the restart.
             let error = blixard_hypervisor::reexec();
             Err(anyhow!(error).context("restart this node to finish the recovery of its cluster: start it by hand"))

@@ -1,15 +1,18 @@
 //! A node as its host sees it: signals, systemd, the log, and the public HTTP endpoint.
 
+use std::fs;
+use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::openmetrics;
-use crate::program::{CommandResult, TIMEOUT, TestEnv, as_text, eventually, with_own_mounts};
+use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, with_own_mounts};
 
 /// Hides /etc behind a folder that has only the configuration file of the Debian package, and runs the program as the
 /// user with the number in `$TEST_USER`. The program itself may lie in a folder that this user cannot open.
@@ -91,6 +94,58 @@ fn node_reports_readiness_and_the_steps_of_its_shutdown() {
     assert!(are_complete, "a log line lacks the time or the level");
 }
 
+/// Starts node 1 with the variables that systemd gives to the main process of a service with a `RuntimeDirectory=`.
+fn spawn_as_service(cluster: &mut Cluster) {
+    let (script, folder) = (cluster.env.path("service"), cluster.env.path("run"));
+    if !script.exists() {
+        fs::create_dir(&folder).unwrap();
+        // A file that this process has open for writing cannot be executed, and other tests fork meanwhile.
+        let text = "#!/bin/sh\nSYSTEMD_EXEC_PID=$$ exec \"$TEST_PROGRAM\" \"$@\"\n";
+        let mut write = std::process::Command::new("sh");
+        assert!(write.args(["-c", "printf %s \"$1\" >\"$0\"", as_text(&script), text]).status().unwrap().success());
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let environment = [("RUNTIME_DIRECTORY", as_text(&folder)), ("TEST_PROGRAM", PROGRAM)];
+    cluster.spawn_program(as_text(&script), 1, &[], &environment);
+}
+
+/// Returns the waits that node 1 has announced in its log.
+fn announced_waits(cluster: &Cluster) -> Vec<String> {
+    let wait = |line: &str| Some(line.split_once("start failed; trying again in ")?.1.split(' ').next()?.to_owned());
+    cluster.log(1).lines().filter_map(wait).collect()
+}
+
+#[test]
+fn failed_starts_of_a_service_wait_longer_until_it_runs_or_is_stopped() {
+    let mut cluster = Cluster::planned(Plan::fake(1));
+    let occupied = UdpSocket::bind(cluster.address(1)).unwrap();
+    for wait_ms in [0, 250, 500, 1000] {
+        let begun = Instant::now();
+        spawn_as_service(&mut cluster);
+        assert_eq!(cluster.ends(1), Some(1));
+        assert!(begun.elapsed() >= Duration::from_millis(wait_ms));
+    }
+    assert_eq!(announced_waits(&cluster), ["250ms", "500ms", "1s"]);
+
+    // An operator's restart ends even the longest wait, and the next start has none.
+    let count = cluster.env.path("run/failed-starts");
+    fs::write(&count, u32::MAX.to_string()).unwrap();
+    drop(occupied);
+    spawn_as_service(&mut cluster);
+    eventually("the longest wait", || (announced_waits(&cluster).last()? == "15s").then_some(()));
+    cluster.signal(1, Signal::SIGTERM);
+    assert_eq!(cluster.ends(1), Some(0));
+    spawn_as_service(&mut cluster);
+    cluster.wait_ready(1);
+
+    // A crash after a stable run has none either.
+    eventually("a stable run", || (!count.exists()).then_some(()));
+    cluster.kill(&[1]);
+    spawn_as_service(&mut cluster);
+    cluster.wait_ready(1);
+    assert_eq!(announced_waits(&cluster).len(), 4);
+}
+
 #[test]
 fn node_without_a_quorum_is_not_ready() {
     let mut cluster = Cluster::start(Plan::fake(3));
@@ -100,7 +155,7 @@ fn node_without_a_quorum_is_not_ready() {
     assert!(answer.body.contains("majority"), "{answer:?}");
     let stale = cluster.ask(3, &["cluster", "status", "--stale"]).expect("a stale status needs no leader");
     assert_eq!(stale["leader"], Value::Null);
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     let write = cluster.run(3, &["cluster", "token", "create"]).ends_with(7);
     assert!(begun.elapsed() < Duration::from_secs(30) && write.stderr.contains("leader"), "{write:?}");
     cluster.spawn(2);
