@@ -61,7 +61,7 @@ use files::{LOG_FILE, STATE_FILE, storage_error};
 use heartbeats::Voters;
 use level_gate::LevelGate;
 pub use link::{Incoming, Link, Outgoing};
-use log::LogView;
+use log::{CommitMark, LogView};
 pub use log::{LogStore, Rewrite};
 pub use machine::Machine;
 use machine::OpenRaft;
@@ -107,6 +107,7 @@ pub struct Raft<E: Environment = Real> {
     gate: LevelGate<E>,
     held_log: Weak<()>,
     log_view: LogView,
+    commit_mark: CommitMark<E>,
     fence: Fence,
     rewrite: watch::Sender<Option<Rewrite>>,
     link: Arc<dyn Link>,
@@ -169,6 +170,7 @@ impl<E: Environment> Raft<E> {
         let timing = timing::Timing::of(&settings);
         let silence_max = timing.election_max.saturating_mul(SILENT_ELECTIONS_MAX);
         let (machine, held_log, log_view) = (stores.machine, stores.log.held(), stores.log.log_view());
+        let commit_mark = CommitMark::of(&stores.log);
         // A clone of the log keeps its file open.
         drop(stores.log);
         let fence = Fence::new(log_view.vote(), log_view.ends(machine.last_applied()).0);
@@ -189,6 +191,7 @@ impl<E: Environment> Raft<E> {
             machine,
             held_log,
             log_view,
+            commit_mark,
             fence,
             rewrite,
             link,

@@ -3,6 +3,8 @@
 //! One thread owns the database. It writes all queued requests in one transaction with one fsync (group commit).
 //! Entries also stay in memory until the next purge, and replication reads them there.
 
+mod commit_mark;
+
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
@@ -20,6 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::environment::{Entry, Environment, Group, LogId, Vote};
 use super::files::{begin_write, storage_error};
+pub(super) use commit_mark::CommitMark;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const MARKS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("marks");
@@ -374,7 +377,7 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // Written with the next batch, without its own fsync: it only speeds up a restart.
+        // Written with the next batch, without its own fsync, or by `commit_mark.rs`.
         self.memory_mut().committed = committed;
         Ok(())
     }
@@ -419,81 +422,4 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
-    use openraft::StorageError;
-    use openraft::testing::log::{StoreBuilder, Suite};
-    use tempfile::TempDir;
-
-    use super::super::machine::Machine;
-    use super::super::real::Real;
-    use super::*;
-
-    struct InTempDir;
-
-    fn open(path: &Path) -> LogStore<Real> {
-        LogStore::open(Database::create(path).unwrap(), path.into(), Arc::default()).unwrap()
-    }
-
-    impl StoreBuilder<Group<Real>, LogStore<Real>, Machine<Real>, TempDir> for InTempDir {
-        async fn build(&self) -> Result<(TempDir, LogStore<Real>, Machine<Real>), StorageError<Group<Real>>> {
-            let dir = tempfile::tempdir().unwrap();
-            let log = open(&dir.path().join("log.redb"));
-            let path = dir.path().join("state.redb");
-            let machine = Machine::open(Database::create(&path).unwrap(), path).unwrap();
-            Ok((dir, log, machine))
-        }
-    }
-
-    #[tokio::test]
-    async fn log_and_state_machine_pass_the_test_suite_of_openraft() {
-        Suite::test_all(InTempDir).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn a_commit_mark_without_its_entries_is_dropped() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("log.redb");
-        let ahead = LogId::new(openraft::vote::leader_id_std::CommittedLeaderId::new(1), 7);
-        let mut log = open(&path);
-        log.save_committed(Some(ahead)).await.unwrap();
-        // Written with the next request of any kind.
-        log.save_vote(&Vote::new(1, 1)).await.unwrap();
-        let held = Arc::downgrade(&log.memory);
-        drop(log);
-        while held.strong_count() > 0 {
-            tokio::task::yield_now().await;
-        }
-        let mut log = open(&path);
-        assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(1, 1)));
-        assert_eq!(log.read_committed().await.unwrap(), None);
-    }
-
-    fn log_id(index: u64) -> LogId {
-        LogId::new(openraft::vote::leader_id_std::CommittedLeaderId::new(1), index)
-    }
-
-    /// An entry with a command of `bytes` bytes.
-    fn entry(index: u64, bytes: usize) -> Entry {
-        let logged = crate::Logged(bytes::Bytes::from(vec![0; bytes]), None);
-        Entry { log_id: log_id(index), payload: EntryPayload::Normal(logged) }
-    }
-
-    #[tokio::test]
-    async fn a_batch_of_entries_fits_into_a_frame() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut log = open(&dir.path().join("log.redb"));
-        let large = BATCH_BYTES_MAX / 4;
-        log.memory_mut().entries.extend((0..9).map(|index| entry(index, large)));
-        let batch = log.limited_get_log_entries(0, 9).await.unwrap();
-        assert_eq!(
-            batch.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(),
-            [0, 1, 2],
-            "the overhead of entries does not count"
-        );
-        // An entry above the limit is sent alone, so that there is always progress.
-        log.memory_mut().entries.extend((9..11).map(|index| entry(index, 2 * BATCH_BYTES_MAX)));
-        let alone = log.limited_get_log_entries(9, 11).await.unwrap();
-        assert_eq!(alone.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), [9]);
-        assert_eq!(log.limited_get_log_entries(3, 5).await.unwrap().len(), 2);
-    }
-}
+mod tests;

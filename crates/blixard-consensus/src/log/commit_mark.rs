@@ -1,0 +1,53 @@
+//! Saves the mark of the last committed entry while the log is at rest.
+//!
+//! Each write of the log includes the mark, but the last entries are committed after their write. A node that restarts
+//! without a leader applies its log only up to the mark. Its state would then be older than before the restart.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::{COMMITTED, LogStore, LogView, Write, encode};
+use crate::{Environment, Raft};
+
+/// Time between an applied entry and the write of the mark. Entries in this time share the write.
+const SAVE_AFTER: Duration = Duration::from_secs(1);
+
+/// Writer of the mark. It does not keep the log's file open.
+#[derive(Clone)]
+pub(crate) struct CommitMark<E: Environment> {
+    log: LogView,
+    requests: mpsc::WeakUnboundedSender<Write<E>>,
+}
+
+impl<E: Environment> CommitMark<E> {
+    pub(crate) fn of(log: &LogStore<E>) -> Self {
+        Self { log: log.log_view(), requests: log.requests.downgrade() }
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let (done, saved) = tokio::sync::oneshot::channel();
+        let request = Write::Mark(COMMITTED, encode(&self.log.memory().committed), done);
+        let closed = || io::Error::other("the Raft log is closed");
+
+        self.requests.upgrade().ok_or_else(closed)?.send(request).map_err(|_| closed())?;
+        saved.await.map_err(|_| closed())?
+    }
+}
+
+impl<E: Environment> Raft<E> {
+    /// Records on disk how far the log is committed, a second after each applied entry. Never returns.
+    pub async fn keep_commit_mark(self) {
+        let mut applied = self.watch();
+        loop {
+            E::sleep(SAVE_AFTER).await;
+            applied.notice();
+            if let Err(error) = self.commit_mark.save().await {
+                // The writer has logged a failure of the disk.
+                tracing::debug!(%error, "failed to save the commit mark");
+            }
+            applied.changed().await;
+        }
+    }
+}
