@@ -192,7 +192,7 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
             E::blocking(encode).await?
         };
         self.store(&meta, state.clone()).await?;
-        tracing::info!(bytes = state.len(), upto = ?meta.last_log_id.map(|id| id.index), "snapshot written");
+        tracing::info!(bytes = state.len(), upto = meta.last_log_id.map(|id| id.index), "snapshot written");
         Ok(Snapshot { meta, snapshot: state })
     }
 }

@@ -51,6 +51,16 @@ pub(super) enum DialFailure {
     Unanswered(String),
 }
 
+impl DialFailure {
+    fn of(error: &ConnectError) -> Self {
+        match error {
+            ConnectError::Refused { reason, .. } => Self::Refused(reason.clone()),
+            ConnectError::Unreachable { reason, .. } => Self::Unanswered(reason.clone()),
+            other => Self::Unanswered(other.to_string()),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Slot {
     connection: Option<Connection>,
@@ -98,6 +108,8 @@ struct PeerDials {
     is_silent: AtomicBool,
     /// Locked during a dial to a silent peer.
     peer_backoff: tokio::sync::Mutex<PeerBackoff>,
+    /// Result of the last dial if it failed. The slots cannot tell: those of a dead peer are locked for the next dial.
+    last_failure: Mutex<Option<DialFailure>>,
 }
 
 #[derive(Debug, Default)]
@@ -131,6 +143,7 @@ impl PeerDials {
             _ => None,
         };
         self.is_silent.store(unanswered.is_some(), Ordering::Relaxed);
+        self.set_last_failure(dialled.as_ref().err().map(DialFailure::of));
         if let Some(peer_backoff) = &mut peer_backoff {
             peer_backoff.failures = if unanswered.is_some() { peer_backoff.failures + 1 } else { 0 };
             let wait = || backoff::after(peer_backoff.failures, BACKOFF_MIN, BACKOFF_MAX);
@@ -140,9 +153,14 @@ impl PeerDials {
         dialled
     }
 
+    fn set_last_failure(&self, failure: Option<DialFailure>) {
+        *self.last_failure.lock().expect("no holder of this lock panics") = failure;
+    }
+
     /// Ends the backoff.
     fn reset_backoff(&self) {
         self.is_silent.store(false, Ordering::Relaxed);
+        self.set_last_failure(None);
         // If the lock is taken, a dial is under way, and its result counts.
         if let Ok(mut peer_backoff) = self.peer_backoff.try_lock() {
             *peer_backoff = PeerBackoff::default();
@@ -179,13 +197,8 @@ impl Connections {
 
     /// Returns the result of the last failed dial of a peer, on any protocol.
     pub(super) fn last_failure(&self, peer: EndpointId) -> Option<DialFailure> {
-        let slots = self.slots.lock().expect("no holder of this lock panics");
-        // A slot that is locked for a dial has no result yet.
-        let mut found = slots.iter().filter(|((key, _), _)| *key == peer).filter_map(|(_, slot)| {
-            let slot = slot.try_lock().ok()?;
-            slot.last_failure.clone()
-        });
-        found.next()
+        let dials = self.dials.lock().expect("no holder of this lock panics");
+        dials.get(&peer)?.last_failure.lock().expect("no holder of this lock panics").clone()
     }
 
     /// Returns true when the last known process of the peer has this number.
@@ -239,12 +252,14 @@ impl Connections {
         // Each peer and protocol has its own lock, so dialling a dead peer never delays a request to a live one.
         let (weak_slot, mut slot) = (Arc::downgrade(&slot), slot.lock_owned().await);
         slot.uses += 1;
+        let peer_dials = self.dials.lock().expect("no holder of this lock panics").entry(peer).or_default().clone();
         if let Some(connection) = &slot.connection {
             if connection.close_reason().is_none() {
                 return Ok(connection.clone());
             }
             if let Some(reason) = refusal(connection) {
                 slot.last_failure = Some(DialFailure::Refused(reason));
+                peer_dials.set_last_failure(slot.last_failure.clone());
                 slot.failures += 1;
                 slot.not_before = Some(Instant::now() + backoff::after(slot.failures, BACKOFF_MIN, BACKOFF_MAX));
             }
@@ -268,7 +283,6 @@ impl Connections {
             address = relays.alternatives().into_iter().fold(address, EndpointAddr::with_relay_url);
         }
         let endpoint = endpoint.clone();
-        let peer_dials = self.dials.lock().expect("no holder of this lock panics").entry(peer).or_default().clone();
         // The dial runs in its own task and continues when the caller gives up. Otherwise a caller with a short time
         // limit, such as a heartbeat, would interrupt every attempt on a slow link or a busy host, and never get a
         // connection. The task has no span: the driver of a connection would keep the span of the dial open as long
@@ -289,11 +303,7 @@ impl Connections {
                 Err(error) => {
                     slot.failures += 1;
                     slot.not_before = Some(Instant::now() + backoff::after(slot.failures, BACKOFF_MIN, BACKOFF_MAX));
-                    slot.last_failure = Some(match error {
-                        ConnectError::Refused { reason, .. } => DialFailure::Refused(reason.clone()),
-                        ConnectError::Unreachable { reason, .. } => DialFailure::Unanswered(reason.clone()),
-                        other => DialFailure::Unanswered(other.to_string()),
-                    });
+                    slot.last_failure = Some(DialFailure::of(error));
                 }
             }
             dialled
@@ -335,6 +345,11 @@ mod tests {
             second = packets_of_a_round().await;
         }
         assert!(second * 2 <= first, "{first} packets in the first round, {second} with one dial at a time");
+
+        // The reason stays known while the next dials are under way.
+        let slots: Vec<_> = caller.inner.connections.slots.lock().unwrap().values().cloned().collect();
+        let _dialling = futures::future::join_all(slots.iter().map(|slot| slot.lock())).await;
+        assert!(matches!(caller.inner.connections.last_failure(peer), Some(DialFailure::Unanswered(_))));
         caller.close().await;
     }
 

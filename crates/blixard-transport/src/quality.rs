@@ -115,7 +115,6 @@ impl PathHistory {
         let first = || PeerPath { path, since: clock::now(), begun: at, now: PathTotals::default(), before: None };
         let known = self.peers.entry(peer).or_insert_with(first);
         if known.path != path {
-            tracing::info!(peer = %peer.short(), from = known.path.word(), to = path.word(), "the path to a member changed");
             *self.changes.entry(path).or_default() += 1;
             // The loss of the old path says nothing about the new one.
             *known = first();
@@ -192,7 +191,7 @@ fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
         (PathKind::None, Some(DialFailure::Unanswered(reason))) => {
             format!("it has not answered at {}: {reason}", addresses())
         }
-        (PathKind::None, None) => "no connection was needed yet".to_owned(),
+        (PathKind::None, None) => "no connection is in use".to_owned(),
     };
     Some(reason)
 }
@@ -250,7 +249,7 @@ mod tests {
         let why = |path, known: &PathFacts| why_no_better(path, known).unwrap();
         assert_eq!(why_no_better(PathKind::DirectV4, &public), None);
         assert_eq!(why(PathKind::Relay, &public), "it has not answered at 198.18.0.4:7001");
-        assert_eq!(why(PathKind::None, &public), "no connection was needed yet");
+        assert_eq!(why(PathKind::None, &public), "no connection is in use");
         let own = PathFacts { has_many_ports: true, ..public };
         assert!(why(PathKind::Relay, &own).contains("this node's NAT uses a different port for each peer"));
         let inside = PathFacts { addresses: at(&["192.168.0.2:7001", "[fd00::2]:7001"]), ..PathFacts::default() };

@@ -79,7 +79,7 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
                 tracing::warn!(error = format!("{error:#}"), "failed to carry out a decision of the leader; retrying");
             }
         } else if leader_term.take().is_some() {
-            tracing::info!(leader = ?view.leader.map(|leader| leader.0), "this node is no longer the leader");
+            tracing::info!(leader = view.leader.map(|leader| leader.0), "this node is no longer the leader");
         }
         if leader_term.is_none() && raft.wait_as_follower(FOLLOWER_TICK).await {
             continue;
@@ -175,12 +175,26 @@ async fn run_round<E: Environment>(
     Ok(())
 }
 
+/// Describes a step for the log.
+fn describe(step: &MembershipStep) -> String {
+    match step {
+        MembershipStep::AddLearners(nodes) => {
+            nodes.iter().map(|node| format!("node {node} becomes a learner")).collect::<Vec<_>>().join(", ")
+        }
+        MembershipStep::Promote(node) => format!("node {node} becomes a voter"),
+        MembershipStep::Demote(node) => format!("node {node} no longer votes"),
+        MembershipStep::Replace { voter, learner } => format!("node {learner} votes in place of node {voter}"),
+        MembershipStep::Remove(node) => format!("node {node} leaves"),
+        MembershipStep::StepDown { successor } => format!("node {successor} takes over the leadership"),
+    }
+}
+
 async fn change_membership<E: Environment>(
     raft: &Raft<E>,
     view: &GroupView,
     step: MembershipStep,
 ) -> anyhow::Result<()> {
-    tracing::info!(?step, "changing voters");
+    tracing::info!("changing the Raft group: {}", describe(&step));
     let with = |node: NodeId| view.voters.iter().copied().chain([node]).collect::<BTreeSet<_>>();
     let without = |node: NodeId| view.voters.iter().copied().filter(|voter| *voter != node).collect::<BTreeSet<_>>();
     match step {

@@ -164,7 +164,7 @@ async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller
             let Node { id: node, addresses: refused, .. } = request.node;
             let answering = raft.read(|state| state.nodes.get(&node).map(|node| node.addresses.clone()));
             let answering = answering.unwrap_or_default();
-            tracing::warn!(%node, ?answering, ?refused, "rejected a second process with this node's key");
+            tracing::warn!(%node, answering = %listed(&answering), refused = %listed(&refused), "rejected a second process with this node's key");
             let noticed = (KeyConflict { node, answering, refused }, Instant::now());
             KEY_CONFLICTS.lock().expect("no holder of this lock panics").insert(transport.id(), noticed);
             return JoinAnswer::InUse;
@@ -259,7 +259,7 @@ async fn serve(raft: Raft, transport: Transport, metrics: Arc<Metrics>, slots: A
         drop(slot);
         match &answer {
             JoinAnswer::Admitted { .. } if was_member => tracing::debug!(%node, ?address, "answered a member"),
-            JoinAnswer::Admitted { .. } => tracing::info!(%node, ?address, "node joined"),
+            JoinAnswer::Admitted { .. } => tracing::info!(%node, address = %listed(&address), "node joined"),
             JoinAnswer::WouldAdmit => tracing::debug!(%node, "join check passed"),
             JoinAnswer::Refused(reason) if is_rehearsal => {
                 tracing::debug!(%node, %reason, "join check failed")
@@ -329,6 +329,11 @@ pub(crate) async fn send_request(
         .await
         .unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", EXCHANGE_TIMEOUT.as_secs())))
         .with_context(|| format!("ask {} to join", peer.endpoint.short()))
+}
+
+/// Formats addresses for the log.
+fn listed(addresses: &[SocketAddr]) -> String {
+    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

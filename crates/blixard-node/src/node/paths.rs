@@ -41,18 +41,31 @@ impl PathHistory {
     }
 }
 
+/// Logs the paths that differ from the `logged` ones. The end of a connection is no change: unused ones end too, and a
+/// lost node gets a warning of its own.
+fn log_changes(logged: &mut BTreeMap<NodeId, PathKind>, paths: &BTreeMap<NodeId, PathKind>) {
+    logged.retain(|node, _| paths.contains_key(node));
+    for (node, path) in paths.iter().filter(|(_, path)| **path != PathKind::None) {
+        if let Some(before) = logged.insert(*node, *path).filter(|before| before != path) {
+            tracing::info!(from = before.word(), to = path.word(), "the path to node {node} changed");
+        }
+    }
+}
+
 /// Checks the paths as long as the node runs. Of two nodes, the one with the lower number reports.
 pub(super) async fn watch_paths(me: NodeId, raft: Raft, transport: Transport) {
-    let mut history = PathHistory::default();
+    let (mut history, mut logged) = (PathHistory::default(), BTreeMap::new());
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let traffic = transport.traffic();
         let path = |endpoint: &EndpointId| traffic.peers.get(endpoint).map(|with| with.path);
-        let (paths, indirect) = raft.read(|state| {
-            let others = state.nodes.iter().filter(|(node, _)| **node > me);
-            let paths = others.filter_map(|(node, known)| Some((*node, path(&known.endpoint)?)));
+        let (mut paths, indirect): (BTreeMap<NodeId, PathKind>, _) = raft.read(|state| {
+            let paths = state.nodes.iter().filter_map(|(node, known)| Some((*node, path(&known.endpoint)?)));
             (paths.collect(), state.history.indirect_peers(me))
         });
+        log_changes(&mut logged, &paths);
+
+        paths.retain(|node, _| *node > me);
         for note in history.record(&paths, &indirect) {
             let command = Command { request: None, at: clock::now(), by: Actor::Node(me), change: Change::Note(note) };
             if let Err(error) = raft.propose(&command).await {

@@ -142,6 +142,7 @@ async fn plan_here(server: &Server, lost: Option<&BTreeSet<NodeId>>) -> Result<R
 fn recover_here(server: &Server, client: EndpointId, plan: RecoveryPlan) -> Result<RecoveryView, Fault> {
     let view = view(server, plan.clone())?;
     server.inner.raft.order_recovery(&plan, client, clock::now())?;
-    tracing::warn!(client = %client.short(), lost = ?plan.lost, "recovered the cluster with this node, which now restarts");
+    let lost = plan.lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    tracing::warn!(client = %client.short(), %lost, "recovered the cluster with this node, which now restarts");
     Ok(view)
 }
