@@ -18,7 +18,7 @@ const OVERVIEW: [(&str, &str, &str); 6] = [
     ("Nodes with a leader", "sum(blixard_raft_has_leader)", "nodes"),
     ("Leader", "max by (node) (blixard_raft_leader)", "node {{node}}"),
     ("VMs running", r#"max(blixard_vms{phase="running"})"#, "running"),
-    ("VMs in trouble", r#"max by (phase) (blixard_vms{phase=~"failed|pending"})"#, "{{phase}}"),
+    ("VMs in trouble", r#"max by (phase) (blixard_vms{phase=~"failed|pending|unknown"})"#, "{{phase}}"),
     ("Versions", "count by (version) (blixard_build_info)", "{{version}}"),
 ];
 

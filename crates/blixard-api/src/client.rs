@@ -15,6 +15,7 @@ mod reach;
 mod recovery;
 mod relays;
 mod shares;
+mod stale;
 mod transfers;
 
 use std::sync::{Arc, Mutex};
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use axum::body::Body;
-use blixard_core::{EndpointId, ImageName, RequestId, VmName};
+use blixard_core::{EndpointId, ImageName, NodeId, RequestId, VmName};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -68,6 +69,8 @@ pub struct Client {
     preferred: Arc<Mutex<Option<EndpointId>>>,
     /// Time until which the first connection is tried again, because a node is known to run.
     dial_until: Option<Instant>,
+    /// Function that learns of stale responses; `None` unless the caller accepts them.
+    on_stale: Option<fn(NodeId)>,
     /// Task that updates the addresses of the members. It ends with the last copy of this client.
     _refresh: Option<Arc<AbortOnDropHandle<()>>>,
 }
@@ -163,7 +166,7 @@ impl Client {
         for peer in &peers {
             transport.learn(peer);
         }
-        Ok(Self { transport, peers, preferred: Arc::default(), dial_until: None, _refresh: None })
+        Ok(Self { transport, peers, preferred: Arc::default(), dial_until: None, on_stale: None, _refresh: None })
     }
 
     /// Closes the connection, so that the node does not have to wait for a timeout.
@@ -181,7 +184,7 @@ impl Client {
         connection: &Connection,
         request: Request<Body>,
     ) -> Result<Response<Incoming>, ClientError> {
-        wire::send(connection, request).await.map_err(|error| {
+        wire::send(connection, request).await.inspect(|answer| self.report_stale(answer.headers())).map_err(|error| {
             if let Some(reason) = blixard_transport::refusal(connection) {
                 return ClientError::Refused(reason, self.transport.id());
             }
@@ -381,7 +384,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn vms(&self, stale: bool) -> Result<Vec<VmView>, ClientError> {
-        self.get(&format!("/v1/vms?stale={stale}")).await
+        self.get(&format!("/v1/vms?stale={stale}{}", self.fallback_query('&'))).await
     }
 
     /// Returns a vm, with the live state that its node reports.
@@ -389,7 +392,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn vm(&self, name: &VmName) -> Result<VmView, ClientError> {
-        self.get(&format!("/v1/vms/{name}")).await
+        self.get(&format!("/v1/vms/{name}{}", self.fallback_query('?'))).await
     }
 
     /// Starts a vm.

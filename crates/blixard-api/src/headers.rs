@@ -8,6 +8,8 @@ pub const CLIENT_HEADER: &str = "x-blixard-client";
 pub const LOG_POSITION_HEADER: &str = "x-blixard-log-position";
 /// Header with the id of the vm that the response is about. Another vm may have taken the name since the last request.
 pub const VM_HEADER: &str = "x-blixard-vm";
+/// Header of a response from the last known state of a node that reaches no leader. It has the node's number.
+pub const STALE_HEADER: &str = "x-blixard-stale";
 /// Protocol in the `Upgrade` header of requests for a console.
 pub const CONSOLE_UPGRADE: &str = "blixard-console";
 /// Protocol in the `Upgrade` header of requests for a tunnel to a port or to the screen of a guest.

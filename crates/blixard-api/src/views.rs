@@ -83,6 +83,9 @@ pub struct ClusterView {
     pub zones: Vec<ZoneView>,
     /// Number of vms.
     pub vms: usize,
+    /// Number of those VMs whose state is unknown, because their nodes do not respond.
+    #[serde(default)]
+    pub vms_unknown: usize,
     /// Number of images.
     pub images: usize,
     /// BLAKE3 hash of the replicated state at log index `applied`. It is equal on all nodes that have applied the same
@@ -100,7 +103,7 @@ pub enum NodeState {
     Ready,
     /// The node was admitted and has not responded yet.
     Joining,
-    /// The node does not respond.
+    /// The node does not respond to the leader or, without one, to the queried node.
     Unreachable,
     /// The state is unknown, because no leader can be queried.
     Unknown,
@@ -121,7 +124,7 @@ pub struct NodeView {
     pub role: Option<Role>,
     /// State of the node.
     pub state: NodeState,
-    /// Milliseconds since the node last responded to the leader; `null` if unknown.
+    /// Milliseconds since the node last responded to the leader or, without one, to the queried node; `null` if unknown.
     pub last_contact_ms: Option<u64>,
     /// Resources that the node offers to vms.
     pub capacity: Resources,
@@ -399,6 +402,10 @@ pub struct VmView {
     pub desired: Desired,
     /// Current phase: `pending`, `preparing`, `running`, `stopping`, `stopped`, `failed` or `deleting`.
     pub phase: String,
+    /// Time of the last report of the VM's node, if that node does not respond. The state of the VM is then unknown, and
+    /// `phase` is the one of that report. `null` while the node responds.
+    #[serde(default)]
+    pub unknown_since: Option<UnixMs>,
     /// Run that the phase belongs to. A lower number than `desired.run` means that the node has not reported on the
     /// last request yet.
     pub observed_run: u64,
@@ -433,7 +440,7 @@ impl VmView {
         let why = || self.reason.clone().unwrap_or_else(|| "no reason was given".to_owned());
         match (self.desired.power, VmPhase::from_word(&self.phase)?) {
             _ if self.desired.deleting => None,
-            (Power::On, VmPhase::Running) if current => Some(Ok(())),
+            (Power::On, VmPhase::Running) if current && self.unknown_since.is_none() => Some(Ok(())),
             (Power::On, VmPhase::Failed) if current && !self.retrying => Some(Err(why())),
             (Power::Off, VmPhase::Pending | VmPhase::Stopped | VmPhase::Failed) => Some(Ok(())),
             _ => None,

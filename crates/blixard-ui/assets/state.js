@@ -100,10 +100,11 @@ export function start(onChange) {
   let version;
   async function loadCluster() {
     const cluster = await get("/v1/cluster?stale=true");
-    // The list of VMs depends on the log, and on the nodes that answer.
+    // The list of VMs depends on the log, and on the nodes that answer. Without a leader, guests also start and end
+    // without a change of the log.
     const before = version;
     version = JSON.stringify([cluster.applied, cluster.leader, cluster.nodes.map((node) => node.state)]);
-    if (version !== before) announce("state");
+    if (version !== before || cluster.leader === null) announce("state");
     return cluster;
   }
   // A leader that answers too late appears as none, and no notice follows when it is quick again.

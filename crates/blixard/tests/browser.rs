@@ -155,6 +155,9 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     browser.until("the lost majority", || {
         if browser.text(".banner.bad").is_empty() { Err(String::new()) } else { Ok(()) }
     });
+    browser.sees(".tiles", "unknown");
+    go(&browser, "vms/web", "Last report");
+    browser.sees("h1 .badge.warn", "unknown");
     browser.press(".leave");
     browser.until("the end of the session", || match browser.evaluate("document.body.innerText") {
         Ok(text) if text.as_str().unwrap().contains("blixard ui --node 1") => Ok(()),

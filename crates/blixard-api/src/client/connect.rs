@@ -251,7 +251,7 @@ mod tests {
     }
 
     fn client(transport: Transport, peers: Vec<PeerAddress>) -> Client {
-        Client { transport, peers, preferred: Arc::default(), dial_until: None, _refresh: None }
+        Client { transport, peers, preferred: Arc::default(), dial_until: None, on_stale: None, _refresh: None }
     }
 
     /// Returns a handler that keeps connections open and answers nothing.
@@ -294,6 +294,7 @@ mod tests {
             nodes: vec![node],
             zones: Vec::new(),
             vms: 0,
+            vms_unknown: 0,
             images: 0,
             state_digest: BlobHash([1; 32]),
             applied: 1,

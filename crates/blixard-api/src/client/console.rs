@@ -27,7 +27,7 @@ const KEPT_INPUT_BYTES_MAX: usize = 1 << 20;
 const WAITING_INPUT_BYTES_MAX: usize = 64 << 10;
 /// Longest time for reconnecting. A host that changes its network is back within seconds, and so is a new leader.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of one try to reconnect. A node that is cut off from its leader reports that only after 10 s, and the other
+/// Timeout of one try to reconnect. A node that is cut off needs seconds to report that, and the other
 /// nodes have to be tried within `RECONNECT_TIMEOUT` as well.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Wait between two tries.

@@ -13,9 +13,13 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::Sources;
 use super::process::Process;
+use crate::api::server::NodeContacts;
 use blixard_consensus::GroupView;
 use blixard_runtime::metrics::{Labels, PREFIX};
 use blixard_transport::{PathKind, Traffic};
+
+/// Value of the label `phase` for the VMs of nodes that do not answer.
+const UNKNOWN_PHASE: &str = "unknown";
 
 /// Gauges with fractions and labels.
 type Fractions<const N: usize> = Family<Labels<N>, Gauge<f64, AtomicU64>>;
@@ -26,7 +30,7 @@ pub(super) fn text(sources: &Sources) -> String {
     let view = sources.raft.view();
     group(&mut now, &view);
     let nodes = sources.raft.read(|state| {
-        cluster_contents(&mut now, state, view.node);
+        cluster_contents(&mut now, state, view.node, &sources.liveness.nodes(state, view.node));
         state.nodes.values().map(|node| (node.endpoint, node.id)).collect::<BTreeMap<_, _>>()
     });
     traffic(&mut now, sources, &nodes);
@@ -85,7 +89,7 @@ fn group(now: &mut Registry, view: &GroupView) {
 }
 
 /// Adds the contents of the cluster, and the part that is on this node.
-fn cluster_contents(now: &mut Registry, state: &State, me: NodeId) {
+fn cluster_contents(now: &mut Registry, state: &State, me: NodeId, contacts: &NodeContacts) {
     gauge(now, "nodes", "Members of the cluster", state.nodes.len() as u64);
     gauge(now, "images", "Images in the catalog", state.images.len() as u64);
     let bytes = state.images.values().fold(0u64, |sum, image| sum.saturating_add(image.manifest.bytes()));
@@ -93,13 +97,14 @@ fn cluster_contents(now: &mut Registry, state: &State, me: NodeId) {
     now.register_with_unit("image", "Size of all images in the catalog, counting one copy of each", Unit::Bytes, bytes);
     let vms = Family::<Labels<1>, Gauge>::default();
     // Each phase has a sample, even if its value is 0.
-    for phase in VmPhase::ALL {
-        vms.get_or_create(&[("phase", phase.word().into())]).set(0);
+    for phase in VmPhase::ALL.map(VmPhase::word).into_iter().chain([UNKNOWN_PHASE]) {
+        vms.get_or_create(&[("phase", phase.into())]).set(0);
     }
     for vm in state.vms.values() {
-        vms.get_or_create(&[("phase", vm.phase().word().into())]).inc();
+        let phase = if contacts.unknown_since(vm).is_some() { UNKNOWN_PHASE } else { contacts.phase(vm).word() };
+        vms.get_or_create(&[("phase", phase.into())]).inc();
     }
-    now.register("vms", "Vms of the cluster by phase", vms);
+    now.register("vms", "VMs of the cluster by phase; those of nodes that do not answer are unknown", vms);
     gauge(now, "vms_placed", "Vms placed on this node", state.vms_on(me).count() as u64);
 }
 

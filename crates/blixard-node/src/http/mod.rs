@@ -23,6 +23,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use crate::api::server::Liveness;
 use crate::config::HTTP_PORT_OFFSET;
 use crate::listener;
 use blixard_api::bootstrap::Bootstrap;
@@ -53,6 +54,7 @@ pub(crate) struct Sources {
     /// True while a leader exists that a majority follows.
     pub(crate) contact: watch::Receiver<bool>,
     pub(crate) raft: Raft,
+    pub(crate) liveness: Liveness,
     pub(crate) transport: Transport,
     pub(crate) metrics: Arc<Metrics>,
     /// Image content sent to and received from each peer.

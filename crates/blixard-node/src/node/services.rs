@@ -110,6 +110,9 @@ impl Services {
             shares: shares.clone(),
             catalogs: catalogs.clone(),
             agent: agent.clone(),
+            driver: driver.clone(),
+            contact: signals.contact.subscribe(),
+            liveness: signals.liveness.clone(),
             metrics,
             history: history.clone(),
             logs: logs.clone(),
@@ -175,6 +178,8 @@ impl Services {
         tasks.keep("upkeep", &(me.clone(), self.clone()), |(me, s)| {
             keep_membership(me, s.data, s.agent, s.driver, s.signals)
         });
+        tasks.keep("commit", self, |s| s.core.raft.keep_commit_mark());
+        tasks.keep("liveness", self, |s| s.server.track_liveness());
         tasks.keep("leader", self, |s| leader::run(s.core.raft, s.core.metrics));
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
         tasks.keep("connections", self, |s| keep_connections(s.config.id, s.core.raft, s.core.transport));
@@ -216,6 +221,7 @@ impl Services {
         http::Sources {
             stage: self.signals.stage.subscribe(),
             contact: self.signals.contact.subscribe(),
+            liveness: self.signals.liveness.clone(),
             raft: raft.clone(),
             transport: transport.clone(),
             metrics: metrics.clone(),

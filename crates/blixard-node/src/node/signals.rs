@@ -5,7 +5,7 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::Ended;
-use crate::api::server::Departure;
+use crate::api::server::{Departure, Liveness};
 use crate::http::Stage;
 use blixard_runtime::secret::without_tickets;
 
@@ -14,6 +14,8 @@ use blixard_runtime::secret::without_tickets;
 pub(super) struct Signals {
     /// True while a leader exists that a majority follows.
     pub(super) contact: watch::Sender<bool>,
+    /// Nodes that do not answer.
+    pub(super) liveness: Liveness,
     /// Progress of the start, or the facts about this member.
     pub(super) stage: watch::Sender<Stage>,
     /// Time from which guests may start, once it is known.
@@ -28,6 +30,7 @@ impl Signals {
     pub(super) fn new() -> Self {
         Self {
             contact: watch::Sender::new(false),
+            liveness: Liveness::default(),
             stage: watch::Sender::new(Stage::Starting("the node is starting".into())),
             begin: watch::Sender::new(None),
             departure: Departure::default(),

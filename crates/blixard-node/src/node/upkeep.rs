@@ -214,7 +214,7 @@ pub(super) async fn keep_membership(
     driver: Arc<dyn Driver>,
     signals: Signals,
 ) {
-    let Signals { contact, stage, begin, departure, end } = signals;
+    let Signals { contact, stage, begin, departure, end, .. } = signals;
     let id = me.record.id;
     let mut was_member = false;
     let mut hellos = Hellos::default();

@@ -7,7 +7,7 @@ import { h } from "../dom.js";
 import { count, duration, labels, mebibytes, sentence, sum } from "../format.js";
 import { nodes, state } from "../state.js";
 import { badge, card, facts, header, joined, latestEvents, loaded, meter, nodeLink, table, tags } from "../widgets.js";
-import { phase, vmTable } from "./vms.js";
+import { vmState, vmTable } from "./vms.js";
 
 /** Resources of a node: title, field and format. */
 const RESOURCES = [
@@ -39,11 +39,12 @@ function totals(cluster) {
     );
   const total = (part, field) => sum(cluster.nodes, (node) => node[part][field]);
   const ready = cluster.nodes.filter((node) => node.state === "ready");
-  const running = (state.vms.value ?? []).filter((vm) => phase(vm) === "running");
+  const vms = (word) => (state.vms.value ?? []).filter((vm) => vmState(vm) === word).length;
+  const unknown = vms("unknown");
   return h(
     "div.tiles",
     tile("Nodes", ready.length, cluster.nodes.length, String, "ready"),
-    tile("VMs", running.length, cluster.vms, String, "running"),
+    tile("VMs", vms("running"), cluster.vms, String, unknown ? `running, ${unknown} unknown` : "running"),
     RESOURCES.map(([title, field, format]) =>
       tile(title, total("used", field), total("capacity", field), format, "reserved"),
     ),

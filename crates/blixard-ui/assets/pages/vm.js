@@ -8,7 +8,7 @@ import { bytes, labels, mebibytes, port, sentence } from "../format.js";
 import { resource, state, stream } from "../state.js";
 import { badge, card, facts, header, joined, latestEvents, loaded, meter, moment, nodeLink, tags } from "../widgets.js";
 import { consoleTab, logTab, screenTab } from "./guest.js";
-import { phase, vmButtons } from "./vms.js";
+import { lastReport, vmButtons, vmState } from "./vms.js";
 
 /** Tabs by their part of the address: title, verb of `blixard vm`, and content. */
 const TABS = new Map([
@@ -22,9 +22,10 @@ function status(vm) {
   const transfer = vm.live?.transfer;
   const fetched = transfer && `${bytes(transfer.bytes_done)} of ${bytes(transfer.bytes_total)}`;
   return facts({
-    State: badge(phase(vm)),
+    State: badge(vmState(vm)),
+    "Last report": lastReport(vm),
     Reason: vm.reason,
-    Since: moment(vm.since),
+    Since: moment(vm.unknown_since ?? vm.since),
     Node: nodeLink(vm.node),
     "Image transfer": transfer && meter("Image transfer", transfer.bytes_done, transfer.bytes_total, fetched),
     Addresses: vm.guest && joined(vm.guest.addresses),
@@ -86,7 +87,7 @@ export function vmPage(signal, name, part) {
   return () => {
     const vm = watched.error?.kind === "not_found" ? undefined : watched.value;
     return [
-      header([name, " ", vm && badge(phase(vm))], command("vm", verb, name), vm && vmButtons(vm, true)),
+      header([name, " ", vm && badge(vmState(vm))], command("vm", verb, name), vm && vmButtons(vm, true)),
       h("nav.tabs", { "aria-label": `VM ${name}` }, [...TABS].map(link)),
       loaded({ value: vm, error: watched.error }, content),
     ];

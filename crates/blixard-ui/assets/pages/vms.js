@@ -3,17 +3,24 @@
 import { actionButton, command, confirmButton } from "../actions.js";
 import { call, path } from "../api.js";
 import { h } from "../dom.js";
-import { labels, mebibytes, time } from "../format.js";
-import { nodes, state } from "../state.js";
+import { duration, labels, mebibytes, time } from "../format.js";
+import { state } from "../state.js";
 import { badge, card, header, loaded, nodeLink, table, tags, vmLink } from "../widgets.js";
 import { openCreateForm } from "./vm-form.js";
 
 /** Returns the phase of a VM. A request that its node has not reported on yet counts as begun. */
-export function phase({ phase, desired, observed_run }) {
+function phase({ phase, desired, observed_run }) {
   if (desired.deleting) return "deleting";
   if (desired.power === "off") return { running: "stopping", pending: "stopped" }[phase] ?? phase;
   return observed_run < desired.run && !["pending", "preparing"].includes(phase) ? "starting" : phase;
 }
+
+/** Returns the word for the state of a VM. It is unknown while its node, or the dashboard's own, does not answer. */
+export const vmState = (vm) => (vm.unknown_since != null || state.error ? "unknown" : phase(vm));
+
+/** Describes the last report about a VM whose node does not answer. */
+export const lastReport = (vm) =>
+  vm.unknown_since == null ? null : `${vm.phase}, ${duration(Date.now() - vm.unknown_since)} ago`;
 
 function powerButton(vm, label, done, body) {
   const verb = label.toLowerCase();
@@ -47,8 +54,7 @@ export function vmButtons(vm, hasAll) {
 
 export function vmTable(empty) {
   function reason(vm) {
-    const isStale = nodes().some((node) => node.id === vm.node && node.state === "unreachable");
-    if (isStale) return h("div.reason", "last report; its node is unreachable");
+    if (lastReport(vm)) return h("div.reason", `last report: ${lastReport(vm)}`);
     return ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", vm.reason);
   }
   const vmLabels = (vm) => labels(vm.options?.labels ?? {});
@@ -59,7 +65,7 @@ export function vmTable(empty) {
     hasFilter: true,
     columns: [
       ["Name", (vm) => vm.name, (vm) => vmLink(vm.name)],
-      ["State", phase, (vm) => [badge(phase(vm)), reason(vm)]],
+      ["State", vmState, (vm) => [badge(vmState(vm)), reason(vm)]],
       ["Node", (vm) => vm.node, (vm) => nodeLink(vm.node)],
       ["Image", (vm) => vm.image],
       ["Processors", (vm) => vm.vcpus],

@@ -1,10 +1,13 @@
 //! Selects the nodes to ask, from flags, environment variables and contexts, and connects a client to them.
 
+use std::io::IsTerminal;
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::Context;
 use blixard_api::user::UserState;
 use blixard_api::{Client, Target, bootstrap};
+use blixard_core::NodeId;
 use blixard_node::transport::{PeerAddress, Registry};
 use clap::Args;
 use futures::StreamExt;
@@ -14,6 +17,7 @@ use serde::Serialize;
 
 use super::context::file::{ContextFile, ContextName};
 use super::context::named;
+use super::output;
 use crate::failure::{Exit, Failure, exit_of};
 
 /// Id of the flag that names the node to ask.
@@ -148,7 +152,8 @@ impl NodeAddress {
 async fn ask_chosen<T>(choice: &Choice, act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let user = UserState::locate()?;
     let peers = if choice.nodes.is_empty() { local_nodes(&user).await? } else { resolve(choice, &user).await? };
-    let mut client = Client::open(user.client_key()?, peers).await.context("open an endpoint")?;
+    let mut client =
+        Client::open(user.client_key()?, peers).await.context("open an endpoint")?.accepting_stale(note_stale);
     // Nodes of this host, and those named by HOST:PORT, have just answered at their HTTP port.
     if choice.nodes.iter().all(|node| matches!(node.parse(), Ok(Target::HostPort(_)))) {
         client = client.for_running_node();
@@ -162,6 +167,16 @@ async fn ask_chosen<T>(choice: &Choice, act: impl AsyncFnOnce(&Client) -> anyhow
         }
     }
     result
+}
+
+/// Tells the user, once, that the command uses a node's last known state.
+fn note_stale(node: NodeId) {
+    static NOTED: Once = Once::new();
+    // A console has put its terminal into raw mode.
+    let end = if std::io::stderr().is_terminal() { "\r" } else { "" };
+    NOTED.call_once(|| {
+        output::note(&format!("node {node} reaches no leader: using its last known state and roles{end}"));
+    });
 }
 
 /// Resolves the addresses of the selected nodes. Skips nodes that answer too late, so that one that is down delays the

@@ -50,7 +50,8 @@ fn text(view: &ClusterView, level: &LevelStatus, all: bool) -> String {
     facts.row([&"quorum", &view.margin]);
     facts.row([&"nodes", &nodes_text(view)]);
     facts.row([&"settings", &settings(view)]);
-    facts.row([&"contents", &format!("{} vms, {} images", view.vms, view.images)]);
+    let unknown = if view.vms_unknown > 0 { format!(" ({} unknown)", view.vms_unknown) } else { String::new() };
+    facts.row([&"contents", &format!("{} vms{unknown}, {} images", view.vms, view.images)]);
     facts.row([&"in use", &use_text(view)]);
     facts.row([
         &"state",
@@ -132,7 +133,7 @@ fn problem(node: &NodeView) -> Problem {
     match node.state {
         NodeState::Unreachable => Problem::Unreachable,
         NodeState::Joining => Problem::Joining,
-        // Without a leader, the state of every node is unknown, so none of them comes first.
+        // During an election, the state of every node is unknown, so none of them comes first.
         NodeState::Unknown | NodeState::Ready => Problem::None,
     }
 }
@@ -267,6 +268,7 @@ pub(super) mod tests {
             margin: "3 of 3 voters reachable: one loss is tolerated".to_owned(),
             settings: Settings::default(),
             vms: nodes.len() * 3,
+            vms_unknown: 0,
             nodes,
             zones: Vec::new(),
             images: 4,

@@ -34,6 +34,7 @@ mod network_settings;
 mod notifications;
 mod observability;
 mod openmetrics;
+mod outage;
 mod partition;
 mod port_mapping;
 #[path = "../program/mod.rs"]

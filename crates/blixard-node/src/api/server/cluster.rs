@@ -8,6 +8,7 @@ use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
 use super::view::GroupStatus;
 use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
 use blixard_api::{ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
+use blixard_runtime::clock;
 
 /// Time for which a node waits for the leader's answer to its own removal, before it also asks the other members.
 const ASK_MEMBERS_AFTER: Duration = Duration::from_millis(500);
@@ -16,17 +17,22 @@ pub(super) async fn show(
     State(server): State<Server>,
     Query(freshness): Query<Freshness>,
 ) -> Result<Json<ClusterView>, Fault> {
-    // The status matters most when there is no quorum. So it shows what this node knows instead of failing.
-    let _ = tokio::time::timeout(super::view::STATUS_TIMEOUT, server.read_barrier(freshness)).await;
+    catch_up(&server, freshness).await;
     view(&server).await.map(Json)
+}
+
+/// Waits for a current state, but only briefly: the status matters most when there is no quorum.
+async fn catch_up(server: &Server, freshness: Freshness) {
+    if !freshness.stale {
+        let _ = tokio::time::timeout(super::view::STATUS_TIMEOUT, server.read_or_fall_back()).await;
+    }
 }
 
 pub(super) async fn level(
     State(server): State<Server>,
     Query(freshness): Query<Freshness>,
 ) -> Result<Json<LevelView>, Fault> {
-    // As for the status, a node without a leader answers with what it knows.
-    let _ = tokio::time::timeout(super::view::STATUS_TIMEOUT, server.read_barrier(freshness)).await;
+    catch_up(&server, freshness).await;
     Ok(Json(LevelView { level: server.inner.raft.read(|state| state.level.number()) }))
 }
 
@@ -73,7 +79,6 @@ async fn remove_node(server: &Server, context: RequestContext, node: NodeId, for
 async fn view(server: &Server) -> Result<ClusterView, Fault> {
     let seen = server.group_status().await;
     let group = &seen.group;
-    let me = server.inner.me;
     let raft = &server.inner.raft;
     raft.read_with_index(|state, applied| {
         let cluster_id = state
@@ -85,12 +90,8 @@ async fn view(server: &Server) -> Result<ClusterView, Fault> {
             addresses: node.addresses.clone(),
             relay_url: node.relay_url.clone(),
             role: group.role(node.id),
-            state: node_state(&seen, node.id, me),
-            last_contact_ms: if node.id == group.node {
-                Some(0)
-            } else {
-                group.silent_ms.get(&node.id).copied().flatten()
-            },
+            state: node_state(&seen, node.id),
+            last_contact_ms: last_contact_ms(&seen, node.id),
             capacity: node.capacity.allocatable(),
             used: state.used_on(node.id),
             vms: state.vms_on(node.id).count(),
@@ -118,6 +119,7 @@ async fn view(server: &Server) -> Result<ClusterView, Fault> {
             nodes,
             zones: zones.collect(),
             vms: state.vms.len(),
+            vms_unknown: state.vms.values().filter(|vm| seen.contacts.unknown_since(vm).is_some()).count(),
             images: state.images.len(),
             state_digest: BlobHash(state.digest()),
             applied,
@@ -125,15 +127,22 @@ async fn view(server: &Server) -> Result<ClusterView, Fault> {
     })
 }
 
-fn node_state(seen: &GroupStatus, node: NodeId, me: NodeId) -> NodeState {
-    if !seen.by_leader {
-        // Without the leader, this node only knows its own state.
-        return if node == me { NodeState::Ready } else { NodeState::Unknown };
+fn last_contact_ms(seen: &GroupStatus, node: NodeId) -> Option<u64> {
+    if node == seen.group.node || seen.contacts.answering.contains_key(&node) {
+        return Some(0);
     }
-    if seen.reachable.contains(&node) {
+    let by_leader = seen.group.silent_ms.get(&node).copied().flatten().filter(|_| seen.by_leader);
+    let last_report = seen.contacts.silent.get(&node).filter(|_| node_state(seen, node) == NodeState::Unreachable);
+    by_leader.or_else(|| last_report.map(|at| clock::now().since_ms(*at)))
+}
+
+fn node_state(seen: &GroupStatus, node: NodeId) -> NodeState {
+    if seen.reachable.contains(&node) || seen.contacts.answering.contains_key(&node) {
         return NodeState::Ready;
     }
     match seen.group.role(node) {
+        // The leader is lost, and the probes have no result yet.
+        _ if !seen.contacts.silent.contains_key(&node) => NodeState::Unknown,
         None => NodeState::Joining,
         Some(_) => NodeState::Unreachable,
     }

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::extract::{Input, Operation};
+use super::outage::Source;
 use super::{Freshness, Path, Query, RequestContext, Server, body, leadership, peer_client, vms};
 use blixard_api::{Fault, FaultKind};
 
@@ -207,18 +208,20 @@ async fn forward_to_vm_host(
     Path(name): Path<VmName>,
     mut request: Request,
     next: Next,
-) -> Result<Response, Fault> {
-    let vm = vms::find(&server, &name).await?;
+) -> Result<(Source, Response), Fault> {
+    let (source, vm) = vms::find(&server, &name).await?;
     request.extensions_mut().insert(vm.id);
-    let Some((node, endpoint)) = host(&server, &vm)? else { return Ok(next.run(request).await) };
+    let Some((node, endpoint)) = host(&server, &vm)? else { return Ok((source, next.run(request).await)) };
+
     let request = forwarding.member_request(request, &vm.id.to_string(), context).await?;
-    peer_client::forward(&server, endpoint, request).await.map_err(|fault| match fault.kind {
+    let answer = peer_client::forward(&server, endpoint, request).await.map_err(|fault| match fault.kind {
         // Names the node, because the client did reach this one.
         FaultKind::Unavailable => {
             Fault::new(fault.kind, format!("node {node}, which has vm {name}, is unreachable: {fault}"))
         }
         _ => fault,
-    })
+    })?;
+    Ok((source, answer))
 }
 
 /// Returns the node that a vm is placed on, or `None` if it is this one.

@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
 use super::forward::ById;
+use super::outage::Source;
 use super::{Body, Freshness, Json, Path, Query, Server, vms};
 use crate::agent::login_authority;
 use crate::api::relay::carry;
@@ -89,9 +90,9 @@ pub(super) async fn log_in(
     State(server): State<Server>,
     Path(name): Path<VmName>,
     Body(context, request): Body<LogIn>,
-) -> Result<Json<LoginView>, Fault> {
+) -> Result<(Source, Json<LoginView>), Fault> {
     let key = request.key.parse().map_err(|error| Fault::bad_request(format!("key: {error}")))?;
-    let (vm, client) = (vms::find(&server, &name).await?, context.caller.0);
+    let ((source, vm), client) = (vms::find(&server, &name).await?, context.caller.0);
     let authority = server.inner.raft.read(|state| login_authority(state, &vm)).ok_or_else(|| {
         let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
         Fault::new(FaultKind::Conflict, text)
@@ -100,5 +101,5 @@ pub(super) async fn log_in(
     getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     tracing::info!(client = %client.short(), vm = %name, "signed a login to a guest");
     let (holder, end) = (format!("blixard client {client}"), clock::now().plus_ms(CERTIFICATE_MS));
-    Ok(Json(LoginView { certificate: authority.certificate(key, &holder, end, nonce) }))
+    Ok((source, Json(LoginView { certificate: authority.certificate(key, &holder, end, nonce) })))
 }

@@ -21,10 +21,12 @@ mod guests;
 mod handler;
 mod images;
 mod leadership;
+mod liveness;
 mod logs;
 mod monitoring;
 mod notifications;
 mod openapi;
+mod outage;
 mod peer;
 mod peer_client;
 mod peers;
@@ -68,6 +70,7 @@ use blixard_api::headers::REQUEST_HEADER;
 use blixard_api::{Fault, FaultKind, LocalApi};
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
+use blixard_hypervisor::Driver;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::{Metrics, observe};
 use blixard_runtime::trace;
@@ -78,6 +81,7 @@ use console::Consoles;
 pub(crate) use departure::Departure;
 pub(crate) use doctor::HostChecks;
 use images::Upload;
+pub(crate) use liveness::{Liveness, NodeContacts};
 
 /// Largest JSON body: user data of 64 KiB, escaped, with a margin.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -113,6 +117,10 @@ pub(crate) struct ApiServices {
     pub(crate) shares: Shares,
     pub(crate) catalogs: Catalogs,
     pub(crate) agent: Agent,
+    pub(crate) driver: Arc<dyn Driver>,
+    /// True if the last periodic check has reached a leader.
+    pub(crate) contact: tokio::sync::watch::Receiver<bool>,
+    pub(crate) liveness: Liveness,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) history: History,
     pub(crate) logs: Logs,
@@ -217,7 +225,7 @@ impl Server {
         }
         // A role that was just granted through another node may not have arrived here. Without a leader it never
         // arrives, and the role that this node knows applies.
-        let _ = self.inner.raft.barrier().await;
+        let _ = self.read_or_fall_back().await;
         Ok(check()?)
     }
 

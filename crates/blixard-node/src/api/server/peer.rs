@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::extract::{Inputs, reader};
 use super::handler::BoxedHandler;
-use super::{Json, Path, Query, Server, cache, changes, queue, recovery, routes, shares};
+use super::{Json, Path, Query, Server, cache, changes, outage, queue, recovery, routes, shares};
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
@@ -49,6 +49,7 @@ fn table() -> impl Iterator<Item = Route> {
         route(None, GET, "/standing", async |State(server): State<Server>| Json(server.inner.raft.standing())),
         route(Some(Admin), GET, "/recovery", recovery::show_for_member),
         route(Some(Admin), POST, "/recovery", recovery::recover_for_member),
+        route(None, GET, "/probe", outage::answer_probe),
         route(None, GET, "/vms/{vm}/live", serve_live),
         route(Some(Operator), GET, "/blobs/{hash}", serve_blob),
         route(Some(Viewer), GET, "/transfers", async |State(server): State<Server>| Json(queue::local_view(&server))),

@@ -17,6 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::outage::ProbeAnswer;
 use super::view::STATUS_TIMEOUT;
 use super::{Server, guests};
 use crate::api::relay::{carry, relay};
@@ -215,6 +216,16 @@ fn place_for_tunnel(server: &Server, peer: EndpointId) -> Result<OwnedSemaphoreP
 /// Fetches a node's view of the Raft group.
 pub(super) async fn group(server: &Server, peer: EndpointId) -> Result<GroupView, Fault> {
     get(server, peer, "/group").await
+}
+
+/// Asks a node which guests run there. Fails only if the node does not answer.
+pub(super) async fn probe(server: &Server, peer: EndpointId) -> Result<ProbeAnswer, Fault> {
+    let connection = server.inner.transport.connect(peer, Protocol::Peer).await;
+    let connection = connection.map_err(|error| unavailable(error.into()))?;
+    let answer = wire::send(&connection, get_request("/probe")?).await.map_err(unavailable)?;
+
+    // Releases up to 0.2.0 answer that they lack the request.
+    if answer.status().is_success() { read_json(answer).await } else { Ok(ProbeAnswer { running: None }) }
 }
 
 /// Fetches the state of a node's Raft log, to recover a cluster without a leader.

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use axum::extract::State;
-use blixard_core::SITE_LABEL;
+use blixard_core::{Node, SITE_LABEL};
 
 use super::{Json, Server};
 use blixard_api::PeerView;
@@ -12,6 +12,14 @@ use blixard_transport::PathKind;
 
 pub(super) async fn list(State(server): State<Server>) -> Json<Vec<PeerView>> {
     Json(views(&server))
+}
+
+/// Explains why there is no better path to a node.
+fn path_reason(server: &Server, node: &Node, path: PathKind) -> Option<String> {
+    let reason = server.inner.transport.why_no_better(node.endpoint, path);
+    // The transport knows nothing of a lost node that it had no reason to dial.
+    let is_lost = path == PathKind::None && server.inner.liveness.tracker().is_lost(node.id);
+    reason.map(|reason| if is_lost { format!("it does not answer ({reason})") } else { reason })
 }
 
 /// Returns all other members, as this node sees them.
@@ -40,7 +48,7 @@ pub(super) fn views(server: &Server) -> Vec<PeerView> {
                 path,
                 via: if path == PathKind::PeerRelay { via(node.endpoint) } else { vec![] },
                 path_since: with.and_then(|with| with.since),
-                path_reason: server.inner.transport.why_no_better(node.endpoint, path),
+                path_reason: path_reason(server, node, path),
                 lost_permille: recent.lost_permille,
                 sent_bytes_per_s: recent.sent_bytes_per_s,
                 received_bytes_per_s: recent.received_bytes_per_s,

@@ -4,11 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::{ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, Verdict, Vm, VmId, VmPhase};
+use blixard_core::{
+    ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, UnixMs, Verdict, Vm, VmId, VmPhase,
+};
 
-use super::{Server, peer_client};
+use super::{NodeContacts, Server, peer_client};
 use blixard_api::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmOptionsView, VmView};
 use blixard_consensus::GroupView;
+use blixard_runtime::clock;
 
 /// Longest time that a status request waits for another node. After that, it is answered without that node.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,33 +27,49 @@ pub(super) struct GroupStatus {
     pub(super) by_leader: bool,
     /// Nodes that respond to the leader. Without the leader's view, only this node.
     pub(super) reachable: BTreeSet<NodeId>,
+    /// Contact of the leader with the nodes. Without the leader's view, that of this node.
+    pub(super) contacts: NodeContacts,
 }
 
 impl Server {
-    pub(super) async fn group_status(&self) -> GroupStatus {
-        let mut group = self.inner.raft.view();
-        let mut by_leader = group.is_leader();
-        if let Some(leader) = group.leader.filter(|_| !by_leader)
+    /// Returns the view of the node that this one takes for the leader. Returns this node's own if there is no answer.
+    pub(super) async fn leader_view(&self) -> GroupView {
+        let own = self.inner.raft.view();
+        if let Some(leader) = own.leader.filter(|_| !own.is_leader())
             && let Some(endpoint) = self.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint))
             && let Ok(Ok(seen)) = tokio::time::timeout(STATUS_TIMEOUT, peer_client::group(self, endpoint)).await
         {
-            by_leader = seen.is_leader();
-            group = seen;
+            return seen;
         }
-        if !by_leader {
+        own
+    }
+
+    pub(super) async fn group_status(&self) -> GroupStatus {
+        let group = self.leader_view().await;
+        if !group.is_leader() {
             // The last leader that this node knew of may be dead. A learner never starts an election, so it would name
             // a dead leader forever.
-            group.leader = None;
+            let group = GroupView { leader: None, ..self.inner.raft.view() };
+            let contacts = self.own_contacts().await;
+            return GroupStatus { group, by_leader: false, reachable: BTreeSet::from([self.inner.me]), contacts };
         }
+
         // A leader that has lost its majority does not know it at once, but it sees that the other nodes do not
         // respond.
-        let members: BTreeSet<NodeId> = self.inner.raft.read(|state| state.nodes.keys().copied().collect());
-        let reachable = if by_leader {
-            group.heard_from(&members, u64::MAX, HEALTHY_WITHIN_MS)
-        } else {
-            BTreeSet::from([self.inner.me])
-        };
-        GroupStatus { group, by_leader, reachable }
+        self.inner.raft.read(|state| {
+            let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+            let reachable = group.heard_from(&members, u64::MAX, HEALTHY_WITHIN_MS);
+
+            let last_report = |node: NodeId| match group.silent_ms.get(&node) {
+                // Whole seconds, so that a watched VM does not change with each look.
+                Some(Some(silent_ms)) => UnixMs(clock::now().0.saturating_sub(*silent_ms) / 1000 * 1000),
+                // The node was lost before this leader was elected.
+                _ => self.inner.liveness.tracker().last_report(state, node),
+            };
+            let silent = members.difference(&reachable).map(|node| (*node, last_report(*node))).collect();
+
+            GroupStatus { group, by_leader: true, reachable, contacts: NodeContacts { silent, ..Default::default() } }
+        })
     }
 
     /// Returns a vm from the replicated state alone, as the response to a change. Other nodes are not queried, because
@@ -69,7 +88,7 @@ impl Server {
         })?;
         view.config_files = self.config_file_views(&files).await;
         let Some(node) = view.node else { return Some(view) };
-        if seen.by_leader && !seen.reachable.contains(&node) {
+        if view.unknown_since.is_some() {
             // Does not wait for a dead node.
             return Some(view);
         }
@@ -149,21 +168,24 @@ pub(super) fn vm_views(state: &State, seen: &GroupStatus) -> Vec<VmView> {
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
 /// result shows that the vm's node does not respond.
 fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {
+    let phase = seen.map_or(vm.phase(), |seen| seen.contacts.phase(vm));
+    let is_recorded = phase == vm.phase();
     let observed = vm.observed.as_ref();
-    let phase = vm.phase();
+
     let mut reason = match observed.map(|observed| &observed.phase) {
         _ if phase == VmPhase::Pending => waits,
+        _ if !is_recorded => Some(format!("the cluster's last record is \"{}\": it has no leader", vm.phase().word())),
         Some(Phase::Stopped { reason }) => reason.clone(),
         Some(Phase::Failed { reason, .. }) => Some(reason.clone()),
         Some(Phase::Preparing | Phase::Running | Phase::Stopping) | None => None,
     };
-    if let Some((placement, seen)) = vm.placement.zip(seen)
-        && seen.by_leader
-        && !seen.reachable.contains(&placement.node)
-    {
+    let unknown_since = seen.and_then(|seen| seen.contacts.unknown_since(vm));
+    if let Some(placement) = vm.placement.filter(|_| unknown_since.is_some()) {
         let silent = format!("node {} does not answer; this is its last report", placement.node);
         reason = Some(reason.map_or(silent.clone(), |reason| format!("{reason} ({silent})")));
     }
+
+    let recorded = observed.filter(|_| is_recorded);
     let size = state.wanted_size(vm);
     VmView {
         id: vm.id,
@@ -179,11 +201,12 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
         epoch: vm.epoch,
         desired: vm.desired,
         phase: phase.word().to_owned(),
+        unknown_since,
         observed_run: observed.map_or(0, |observed| observed.run),
         reason,
-        retrying: observed.is_some_and(|observed| matches!(observed.phase, Phase::Failed { retrying: true, .. })),
+        retrying: recorded.is_some_and(|observed| matches!(observed.phase, Phase::Failed { retrying: true, .. })),
         restarts: observed.map_or(0, |observed| observed.restarts),
-        since: observed.map(|observed| observed.since),
+        since: recorded.map(|observed| observed.since),
         created_at: vm.created_at,
         config_files: vm.spec.config_files.iter().map(|file| unchecked_file(&file.source)).collect(),
         live: None,

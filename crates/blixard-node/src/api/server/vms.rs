@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http::header;
 use tokio::sync::mpsc;
 
+use super::outage::Source;
 use super::view::vm_views;
 use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
 use crate::agent;
@@ -28,31 +29,64 @@ fn no_such(name: &VmName) -> Fault {
     Fault::not_found(format!("there is no vm named {name}"))
 }
 
-/// Returns the vm with this name, current as of this call.
-pub(super) async fn find(server: &Server, name: &VmName) -> Result<Vm, Fault> {
-    server.read_barrier(Freshness::default()).await?;
-    server.inner.raft.read(|state| state.vm_named(name).cloned()).ok_or_else(|| no_such(name))
+/// Selects how current a read of VMs has to be.
+#[derive(Debug, Clone, Copy, schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct VmFreshness {
+    /// True to read from the queried node without asking the leader. The response may be out of date.
+    #[serde(default)]
+    stale: bool,
+    /// True to read from the queried node only if it reaches no leader. The response then has the header
+    /// `x-blixard-stale`.
+    #[serde(default)]
+    or_stale: bool,
+}
+
+impl VmFreshness {
+    /// Waits until this node's state is as current as the caller asked for.
+    async fn wait(self, server: &Server) -> Result<Source, Fault> {
+        if self.or_stale && !self.stale {
+            return server.read_or_fall_back().await;
+        }
+        server.read_barrier(Freshness { stale: self.stale }).await.map(|()| Source::AsRequested)
+    }
+}
+
+/// Returns the VM with this name: current as of this call or, without a leader, as this node last knew it.
+pub(super) async fn find(server: &Server, name: &VmName) -> Result<(Source, Vm), Fault> {
+    let source = server.read_or_fall_back().await?;
+    Ok((source, look_up(server, name, source)?))
+}
+
+fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
+    server.inner.raft.read(|state| state.vm_named(name).cloned()).ok_or_else(|| match source {
+        Source::AsRequested => no_such(name),
+        // The VM may exist, so this is not "not found".
+        Source::LastKnown(node) => Fault::new(
+            FaultKind::NoLeader,
+            format!("node {node} reaches no leader, and its last known state has no VM named {name}"),
+        ),
+    })
 }
 
 pub(super) async fn list(
     State(server): State<Server>,
-    Query(freshness): Query<Freshness>,
-) -> Result<Json<Vec<VmView>>, Fault> {
-    server.read_barrier(freshness).await?;
+    Query(freshness): Query<VmFreshness>,
+) -> Result<(Source, Json<Vec<VmView>>), Fault> {
+    let source = freshness.wait(&server).await?;
     let seen = server.group_status().await;
     let mut vms = server.inner.raft.read(|state| vm_views(state, &seen));
     vms.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(Json(vms))
+    Ok((source, Json(vms)))
 }
 
 pub(super) async fn show(
     State(server): State<Server>,
     Path(name): Path<VmName>,
-    Query(freshness): Query<Freshness>,
-) -> Result<Json<VmView>, Fault> {
-    server.read_barrier(freshness).await?;
-    let id = server.inner.raft.read(|state| state.vm_named(&name).map(|vm| vm.id));
-    server.vm_view(id.ok_or_else(|| no_such(&name))?).await.map(Json).ok_or_else(deleted)
+    Query(freshness): Query<VmFreshness>,
+) -> Result<(Source, Json<VmView>), Fault> {
+    let source = freshness.wait(&server).await?;
+    let view = server.vm_view(look_up(&server, &name, source)?.id).await;
+    Ok((source, Json(view.ok_or_else(deleted)?)))
 }
 
 fn deleted() -> Fault {
@@ -187,7 +221,7 @@ pub(super) async fn explain(
     State(server): State<Server>,
     Path(name): Path<VmName>,
 ) -> Result<Json<ExplainView>, Fault> {
-    let vm = find(&server, &name).await?;
+    let (_, vm) = find(&server, &name).await?;
     let seen = server.group_status().await;
     if !seen.by_leader {
         return Err(Fault::new(
@@ -211,8 +245,8 @@ pub(super) async fn explain(
 }
 
 /// Streams one JSON line for the vm, and another after each change, until the vm is deleted or the reader disconnects.
-pub(super) async fn watch(State(server): State<Server>, Path(name): Path<VmName>) -> Result<Response, Fault> {
-    let id = find(&server, &name).await?.id;
+pub(super) async fn watch(State(server): State<Server>, Path(name): Path<VmName>) -> Result<(Source, Response), Fault> {
+    let (source, Vm { id, .. }) = find(&server, &name).await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
     tokio::spawn(async move {
         let mut applied = server.inner.raft.watch();
@@ -236,7 +270,7 @@ pub(super) async fn watch(State(server): State<Server>, Path(name): Path<VmName>
             }
         }
     });
-    Ok(streamed(lines, "application/x-ndjson"))
+    Ok((source, streamed(lines, "application/x-ndjson")))
 }
 
 pub(super) fn streamed(pieces: mpsc::Receiver<std::io::Result<Bytes>>, content_type: &'static str) -> Response {

@@ -185,8 +185,7 @@ fn summary(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
     };
     let margin = ["quorum", ""].into_iter().zip(wrap(&margin, width - SUMMARY_NAME_WIDTH));
     let mut vms = vec![Span::from(dashboard.vms.len().to_string())];
-    for (at, (phase, count)) in status::count(dashboard.vms.iter().map(|vm| vm.phase.as_str())).into_iter().enumerate()
-    {
+    for (at, (phase, count)) in status::count(dashboard.vms.iter().map(vm::text::state)).into_iter().enumerate() {
         vms.push(Span::from(if at == 0 { ": " } else { ", " }));
         vms.push(Span::styled(format!("{count} {}", output::clean(phase)), state_style(phase)));
     }

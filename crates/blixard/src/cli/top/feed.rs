@@ -137,9 +137,12 @@ impl Notices {
 }
 
 /// Returns true if the list of vms may differ between the two. It depends on the log, and on the nodes that answer.
+/// Without a leader, guests start and end without a change of the log.
 fn vms_may_differ(before: &ClusterView, now: &ClusterView) -> bool {
     let states = |view: &ClusterView| view.nodes.iter().map(|node| node.state).collect::<Vec<_>>();
-    (before.applied, before.leader) != (now.applied, now.leader) || states(before) != states(now)
+    now.leader.is_none()
+        || (before.applied, before.leader) != (now.applied, now.leader)
+        || states(before) != states(now)
 }
 
 /// Reads the status, and the vms if necessary. Both come from the node's own replica, so they need no leader.

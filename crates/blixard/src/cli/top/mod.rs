@@ -55,7 +55,8 @@ pub(super) async fn run(node: NodeAddress) -> anyhow::Result<ExitCode> {
     terminal::check()?;
     node.ask(async |client| {
         // Fails like any other command if no node answers at the start.
-        let mut top = Top::open(Feed::start(client.with_members().await?))?;
+        // The screen has a notice of its own for stale data.
+        let mut top = Top::open(Feed::start(client.accepting_stale(drop).with_members().await?))?;
         let exit = top.run().await;
         top.terminal.close().await;
         Ok(exit?.into())

@@ -74,6 +74,8 @@ pub(super) struct Message {
 pub(super) struct Dashboard {
     pub(super) cluster: Option<ClusterView>,
     pub(super) vms: Vec<VmView>,
+    /// The VMs as they were received, while `vms` shows them as unknown because no node answers.
+    received_vms: Option<Vec<VmView>>,
     transfers: Option<Result<Vec<NodeTransfersView>, String>>,
     events: Vec<EventView>,
     /// Reason why no events arrive.
@@ -122,6 +124,7 @@ impl Dashboard {
         Self {
             cluster: None,
             vms: Vec::new(),
+            received_vms: None,
             transfers: None,
             events: Vec::new(),
             events_problem: None,
@@ -229,12 +232,18 @@ impl Dashboard {
         match update {
             Update::Cluster(cluster, vms) => {
                 (self.cluster, self.disconnected) = (Some(*cluster), None);
-                if let Some(vms) = vms {
+                if let Some(vms) = vms.or(self.received_vms.take()) {
                     self.vms = vms;
                     self.check_awaited();
                 }
             }
-            Update::Disconnected(why) => self.disconnected = Some(safe(&why)),
+            Update::Disconnected(why) => {
+                self.disconnected = Some(safe(&why));
+                self.received_vms.get_or_insert_with(|| self.vms.clone());
+                for vm in &mut self.vms {
+                    vm.unknown_since.get_or_insert_with(output::now);
+                }
+            }
             Update::Events(Ok(events)) => {
                 self.events_problem = None;
                 self.events.extend(events);

@@ -143,12 +143,20 @@ fn the_result_of_an_action_follows_the_vm() {
 }
 
 #[test]
+fn vms_of_a_lost_node_are_unknown() {
+    let mut dashboard = dashboard(0);
+    let unknown_since = Some(blixard_core::UnixMs(super::super::output::now().0 - 190_000));
+    dashboard.update(with_vms(vec![vm(0, "running"), VmView { unknown_since, ..vm(1, "running") }]));
+    shows(&mut dashboard, &["2: 1 running, 1 unknown", "vm-0001  unknown", "running 3m"]);
+}
+
+#[test]
 fn notices_come_and_go_and_the_data_stays() {
     let mut dashboard = dashboard(1);
     dashboard.update(Update::Disconnected("timed out".to_owned()));
-    shows(&mut dashboard, &["Not connected", "timed out", "quorum  unknown", "vm-0000"]);
+    shows(&mut dashboard, &["Not connected", "timed out", "quorum  unknown", "1: 1 unknown", "vm-0000"]);
     dashboard.update(Update::Cluster(Box::new(ClusterView { leader: None, ..cluster(3, &[]) }), None));
-    shows(&mut dashboard, &["No leader", "vm-0000"]);
+    shows(&mut dashboard, &["No leader", "1: 1 running", "vm-0000"]);
     dashboard.update(Update::Cluster(Box::new(cluster(3, &[])), None));
     assert_eq!(dashboard.notice(), None);
 }

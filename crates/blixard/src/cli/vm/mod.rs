@@ -49,7 +49,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Exec { to, command, tty, patience } => ssh::shell(&node, &to, &command, tty, patience).await,
         Verb::Cp { paths, patience } => ssh::copy(&node, &paths, patience).await,
         Verb::SshProxy { to, patience } => {
-            node.ask(async |client| tunnel::pipe_to_ssh(client, &to.vm, patience.time).await).await
+            // The command that started ssh has already said if the state is stale.
+            node.ask(async |client| tunnel::pipe_to_ssh(&client.accepting_stale(drop), &to.vm, patience.time).await)
+                .await
         }
         Verb::SshLogin { to } => ssh::log_in_for_ssh(&node, &to).await,
         Verb::Forward { vm, ports } => node.ask(async |client| tunnel::forward(client, &vm.name, &ports).await).await,

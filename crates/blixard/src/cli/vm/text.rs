@@ -5,16 +5,27 @@ use blixard_core::{Firmware, Power, RestartPolicy};
 
 use super::super::output::{self, Table};
 
+/// Returns the word for the state of a VM: its phase, unless its node does not answer.
+pub(in crate::cli) fn state(view: &VmView) -> &str {
+    if view.unknown_since.is_some() { "unknown" } else { &view.phase }
+}
+
+/// Explains the state of a VM. For an unknown one, it begins with the phase and the age of the last report.
+fn reason(view: &VmView) -> Option<String> {
+    let last_report = view.unknown_since.map(|at| format!("{} {} ago", view.phase, output::age(at)));
+    last_report.into_iter().chain(view.reason.clone()).reduce(|report, reason| format!("{report}; {reason}"))
+}
+
 /// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
 pub(in crate::cli) fn progress(view: &VmView, speed: Option<u64>) -> String {
-    let mut text = format!("{}{}", view.phase, on_node(view));
+    let mut text = format!("{}{}", state(view), on_node(view));
     if let Some(transfer) = view.live.as_ref().and_then(|live| live.transfer.as_ref()) {
         text.push_str(&format!(", image {}", transfer_text(transfer)));
         if let Some(speed) = speed {
             text.push_str(&format!(", {}/s", output::bytes(speed)));
         }
     }
-    if let Some(reason) = &view.reason {
+    if let Some(reason) = reason(view) {
         text.push_str(&format!(": {reason}"));
     }
     if view.retrying {
@@ -65,7 +76,7 @@ pub(in crate::cli) fn details(view: &VmView) -> Table {
     table.row([&"name", &view.name]);
     table.row([&"id", &view.id]);
     table.row([&"state", &progress(view, None)]);
-    if let Some(since) = view.since {
+    if let Some(since) = view.unknown_since.or(view.since) {
         table.row([&"since", &format!("{} ago", output::age(since))]);
     }
     table.row([&"desired", &desired(view)]);
@@ -185,7 +196,7 @@ pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
     for vm in vms {
         table.row([
             &vm.name,
-            &vm.phase,
+            &state(vm),
             &vm.node.map_or_else(String::new, |node| node.to_string()),
             &vm.image,
             &vm.vcpus,
@@ -194,7 +205,7 @@ pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
             &output::list(&vm.publish),
             &output::age(vm.created_at),
             &vm.guest.as_ref().and_then(|guest| guest.addresses.first()).map_or_else(String::new, ToString::to_string),
-            &vm.reason.as_deref().unwrap_or_default(),
+            &reason(vm).unwrap_or_default(),
         ]);
     }
     table
@@ -223,6 +234,7 @@ pub(in crate::cli) mod tests {
             epoch: 1,
             desired: Desired { power: Power::On, run: 1, stop_timeout_ms: 30_000, deleting: false },
             phase: phase.to_owned(),
+            unknown_since: None,
             observed_run: 1,
             reason: None,
             retrying: false,

@@ -299,6 +299,12 @@ mod tests {
     }
 
     #[test]
+    fn a_start_is_not_done_while_the_node_does_not_answer() {
+        let view = VmView { unknown_since: Some(blixard_core::UnixMs(1)), ..view("running") };
+        assert_eq!(evaluate(Goal::Settled(view.desired), &view), WaitOutcome::Wait);
+    }
+
+    #[test]
     fn a_deletion_ends_only_with_the_stream() {
         for phase in ["running", "stopped", "deleting", "failed"] {
             assert_eq!(evaluate(Goal::Gone, &view(phase)), WaitOutcome::Wait);
