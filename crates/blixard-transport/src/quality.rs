@@ -191,7 +191,7 @@ fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
         (PathKind::None, Some(DialFailure::Unanswered(reason))) => {
             format!("it has not answered at {}: {reason}", addresses())
         }
-        (PathKind::None, None) => "no connection is in use".to_owned(),
+        (PathKind::None, None) => "no connection is open".to_owned(),
     };
     Some(reason)
 }
@@ -249,7 +249,7 @@ mod tests {
         let why = |path, known: &PathFacts| why_no_better(path, known).unwrap();
         assert_eq!(why_no_better(PathKind::DirectV4, &public), None);
         assert_eq!(why(PathKind::Relay, &public), "it has not answered at 198.18.0.4:7001");
-        assert_eq!(why(PathKind::None, &public), "no connection is in use");
+        assert_eq!(why(PathKind::None, &public), "no connection is open");
         let own = PathFacts { has_many_ports: true, ..public };
         assert!(why(PathKind::Relay, &own).contains("this node's NAT uses a different port for each peer"));
         let inside = PathFacts { addresses: at(&["192.168.0.2:7001", "[fd00::2]:7001"]), ..PathFacts::default() };

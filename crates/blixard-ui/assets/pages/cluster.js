@@ -44,7 +44,7 @@ function totals(cluster) {
   return h(
     "div.tiles",
     tile("Nodes", ready.length, cluster.nodes.length, String, "ready"),
-    tile("VMs", vms("running"), cluster.vms, String, unknown ? `running, ${unknown} unknown` : "running"),
+    tile("VMs", vms("running"), cluster.vms, String, unknown ? `running, ${unknown}\u00a0unknown` : "running"),
     RESOURCES.map(([title, field, format]) =>
       tile(title, total("used", field), total("capacity", field), format, "reserved"),
     ),

@@ -60,7 +60,7 @@ fn wait_for_warning(cluster: &Cluster, asked: usize, lost: usize) {
         let peers = cluster.ask(asked, &["peer", "list"])?;
         peers.as_array()?.iter().find(|peer| peer["node"] == lost && peer["path"] == "none").cloned()
     });
-    assert!(peer["path_reason"].as_str().unwrap().starts_with("it does not answer"), "{peer}");
+    assert!(peer["path_reason"].as_str().unwrap().starts_with("it is lost: "), "{peer}");
 }
 
 #[test]
@@ -152,4 +152,5 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
     // The state cannot record the end of the guest.
     kill(processes.hypervisor, Signal::SIGKILL).unwrap();
     cluster.wait_for_vm(4, "web", "stopped", |vm| vm["phase"] == "stopped");
+    eventually("the end in the list", || cluster.ask(4, &["vm", "list"]).filter(|vms| vms[0]["phase"] == "stopped"));
 }

@@ -19,7 +19,7 @@ fn path_reason(server: &Server, node: &Node, path: PathKind) -> Option<String> {
     let reason = server.inner.transport.why_no_better(node.endpoint, path);
     // The transport knows nothing of a lost node that it had no reason to dial.
     let is_lost = path == PathKind::None && server.inner.liveness.tracker().is_lost(node.id);
-    reason.map(|reason| if is_lost { format!("it does not answer ({reason})") } else { reason })
+    reason.map(|reason| if is_lost { format!("it is lost: {reason}") } else { reason })
 }
 
 /// Returns all other members, as this node sees them.

@@ -2,6 +2,7 @@
 //! vms' nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
@@ -80,30 +81,29 @@ impl Server {
 
     /// Returns a vm with the live state that its node reports.
     pub(super) async fn vm_view(&self, id: VmId) -> Option<VmView> {
-        let seen = self.group_status().await;
-        let (mut view, image, files) = self.inner.raft.read(|state| {
-            let vm = state.vms.get(&id)?;
-            let waits = vm.placement.is_none().then(|| why_unplaced(&state.explain(vm, &seen.reachable), &seen));
-            Some((vm_view(state, vm, Some(&seen), waits), vm.spec.image, vm.spec.config_files.clone()))
-        })?;
-        view.config_files = self.config_file_views(&files).await;
-        let Some(node) = view.node else { return Some(view) };
-        if view.unknown_since.is_some() {
-            // Does not wait for a dead node.
-            return Some(view);
-        }
-        view.live = if node == self.inner.me {
-            Some(self.live(id, image).await)
-        } else {
-            let endpoint = self.inner.raft.read(|state| state.nodes.get(&node).map(|node| node.endpoint));
-            match endpoint {
-                Some(endpoint) => {
-                    let pending = peer_client::live(self, endpoint, id, image);
-                    tokio::time::timeout(STATUS_TIMEOUT, pending).await.ok().and_then(Result::ok)
-                }
-                None => None,
-            }
+        let read = |seen: &GroupStatus| {
+            self.inner.raft.read(|state| {
+                let vm = state.vms.get(&id)?;
+                let waits = vm.placement.is_none().then(|| why_unplaced(&state.explain(vm, &seen.reachable), seen));
+                Some((vm_view(state, vm, Some(seen), waits), vm.spec.config_files.clone()))
+            })
         };
+        let mut seen = self.group_status().await;
+        let (mut view, files) = read(&seen)?;
+
+        // Does not wait for a dead node.
+        if let Some(node) = view.node.filter(|_| view.unknown_since.is_none())
+            && let Some(live) = self.live_on(node, id, view.image_id).await
+        {
+            if let Some(running) = seen.contacts.answering.get_mut(&node) {
+                // The live state is newer than the last probe. Only a running guest has an accelerator.
+                *running = Some(Arc::new(live.accelerator.iter().map(|_| id).collect()));
+                (view, _) = read(&seen)?;
+            }
+            view.live = Some(live);
+        }
+
+        view.config_files = self.config_file_views(&files).await;
         if view.reason.is_none()
             && let Some(live) = &view.live
         {
@@ -114,6 +114,15 @@ impl Server {
             };
         }
         Some(view)
+    }
+
+    /// Returns the live state of a VM, unless its node does not answer in time.
+    async fn live_on(&self, node: NodeId, id: VmId, image: blixard_core::ImageId) -> Option<LiveView> {
+        if node == self.inner.me {
+            return Some(self.live(id, image).await);
+        }
+        let endpoint = super::forward::endpoint_of(self, node).ok()?;
+        tokio::time::timeout(STATUS_TIMEOUT, peer_client::live(self, endpoint, id, image)).await.ok()?.ok()
     }
 
     /// Returns the live state of a vm on this node.
@@ -174,7 +183,9 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
 
     let mut reason = match observed.map(|observed| &observed.phase) {
         _ if phase == VmPhase::Pending => waits,
-        _ if !is_recorded => Some(format!("the cluster's last record is \"{}\": it has no leader", vm.phase().word())),
+        _ if !is_recorded => {
+            Some(format!("last recorded as {}; there is no leader to record the change", vm.phase().word()))
+        }
         Some(Phase::Stopped { reason }) => reason.clone(),
         Some(Phase::Failed { reason, .. }) => Some(reason.clone()),
         Some(Phase::Preparing | Phase::Running | Phase::Stopping) | None => None,
