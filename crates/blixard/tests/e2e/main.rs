@@ -37,6 +37,7 @@ mod notifications;
 mod observability;
 mod openmetrics;
 mod outside_services;
+mod outage;
 mod partition;
 mod port_mapping;
 #[path = "../program/mod.rs"]
