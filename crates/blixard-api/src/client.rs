@@ -173,20 +173,15 @@ impl Client {
 
     /// Sends a request once, and returns the response unchanged.
     pub(super) async fn forward(&self, request: Request<Body>) -> Result<Response<Incoming>, ClientError> {
-        self.send_on(&self.connect().await?, request).await
+        let connection = self.connect().await?;
+        wire::send(&connection, request).await.map_err(|error| self.send_failure(&connection, error))
     }
 
-    async fn send_on(
-        &self,
-        connection: &Connection,
-        request: Request<Body>,
-    ) -> Result<Response<Incoming>, ClientError> {
-        wire::send(connection, request).await.map_err(|error| {
-            if let Some(reason) = blixard_transport::refusal(connection) {
-                return ClientError::Refused(reason, self.transport.id());
-            }
-            blixard_transport::no_room(connection).map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
-        })
+    fn send_failure(&self, connection: &Connection, error: anyhow::Error) -> ClientError {
+        if let Some(reason) = blixard_transport::refusal(connection) {
+            return ClientError::Refused(reason, self.transport.id());
+        }
+        blixard_transport::no_room(connection).map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
     }
 
     /// Sends a request once. A response that is a fault becomes an error.

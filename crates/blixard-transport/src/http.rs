@@ -17,7 +17,8 @@ use tower::ServiceExt;
 
 use super::lenient_send::LenientSend;
 use super::stream_timeouts::{TimedBody, TimedSend};
-use super::{Connection, refusal};
+use super::tunnel::{Halves, PooledConnection, RawStream};
+use super::{Connection, RecvStream, SendStream, refusal};
 
 /// Time limit for the head of a request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,8 +62,9 @@ pub async fn serve(requests: Arc<Requests>, connection: Connection, app: axum::R
     while let Ok((send, recv)) = connection.accept_bi().await {
         let app = app.clone();
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
+        let stream: Halves = tokio::io::join(recv, TimedSend::new(send, connection.clone()));
         tokio::spawn(async move {
-            if let Err(error) = serve_stream(tokio::io::join(recv, TimedSend::new(send)), caller, app).await {
+            if let Err(error) = serve_stream(stream, caller, app).await {
                 tracing::debug!(peer = %caller.0.short(), %error, "a request failed");
             }
             drop(permit);
@@ -96,16 +98,39 @@ where
 /// # Errors
 /// When the peer refuses the connection, or the connection ends first.
 pub async fn send(connection: &Connection, request: Request<Body>) -> anyhow::Result<Response<Incoming>> {
-    let exchange = async {
-        let (send, recv) = connection.open_bi().await.context("open stream")?;
-        if request.headers().contains_key(http::header::UPGRADE) {
+    let is_upgrade = request.headers().contains_key(http::header::UPGRADE);
+    let join = |recv, send: SendStream| {
+        if is_upgrade {
             // A connection closes with its last handle, and drops what it has not delivered. This future is one more
             // handle until the peer has received the whole stream.
             tokio::spawn(send.stopped());
         }
+        tokio::io::join(recv, LenientSend::new(send))
+    };
+    send_on(connection, request, join).await
+}
+
+/// Sends a request for a tunnel. [`Stream::new`](crate::tunnel::Stream::new) takes the stream of the upgraded answer.
+///
+/// # Errors
+/// As for [`send`].
+pub async fn send_for_tunnel(
+    connection: &PooledConnection,
+    request: Request<Body>,
+) -> anyhow::Result<Response<Incoming>> {
+    send_on(connection, request, |recv, send| RawStream::new(recv, send, Some(connection.clone()))).await
+}
+
+async fn send_on<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    connection: &Connection,
+    request: Request<Body>,
+    join: impl FnOnce(RecvStream, SendStream) -> S,
+) -> anyhow::Result<Response<Incoming>> {
+    let exchange = async {
+        let (send, recv) = connection.open_bi().await.context("open stream")?;
         let (mut sender, driver) = hyper::client::conn::http1::Builder::new()
             .max_buf_size(HEAD_BYTES_MAX)
-            .handshake(TokioIo::new(tokio::io::join(recv, LenientSend::new(send))))
+            .handshake(TokioIo::new(join(recv, send)))
             .await
             .context("start HTTP on the stream")?;
         tokio::spawn(async move {

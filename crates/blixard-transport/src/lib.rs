@@ -35,6 +35,7 @@ mod stream_timeouts;
 mod survey;
 mod ticket;
 mod traffic;
+pub mod tunnel;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -115,6 +116,7 @@ struct Inner {
     access: AccessList,
     slots: ConnectionSlots,
     connections: Connections,
+    tunnels: tunnel::Pool,
     hops: Hops,
     relays: Relays,
     monitor: ConnectionMonitor,
@@ -184,6 +186,7 @@ impl Transport {
             interfaces: host_addresses::Recent::default(),
             mapping: Mapping::default(),
             neighbours,
+            tunnels: tunnel::Pool::default(),
             incarnation,
             acceptor,
         };

@@ -12,7 +12,8 @@ use iroh::endpoint::{StoppedError, VarInt};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::SendStream;
+use super::quic_settings::RECEIVE_BYTES_MAX;
+use super::{Connection, SendStream};
 
 /// Longest time in which a sender may send nothing, or a reader read nothing.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -84,8 +85,9 @@ impl Body for TimedBody {
 type Stopped = dyn Future<Output = Result<Option<VarInt>, StoppedError>> + Send;
 
 /// A stream to a reader. It is reset when the reader reads nothing for too long, and fails when the reader has left.
-pub(super) struct TimedSend {
+pub(crate) struct TimedSend {
     inner: SendStream,
+    connection: Connection,
     timer: Option<Pin<Box<Sleep>>>,
     /// Completes when the reader has stopped reading, or the connection has ended.
     left: Pin<Box<Stopped>>,
@@ -94,9 +96,16 @@ pub(super) struct TimedSend {
 }
 
 impl TimedSend {
-    pub(super) fn new(inner: SendStream) -> Self {
+    pub(super) fn new(inner: SendStream, connection: Connection) -> Self {
         let left = Box::pin(inner.stopped());
-        Self { inner, timer: None, left, has_begun: false }
+        Self { inner, connection, timer: None, left, has_begun: false }
+    }
+
+    /// Lifts the limits for a tunnel. Its reader may pause for any time, and bytes that its guest does not read must not
+    /// block the other tunnels of the connection.
+    pub(super) fn into_tunnel(self) -> SendStream {
+        self.connection.set_receive_window(RECEIVE_BYTES_MAX.into());
+        self.inner
     }
 
     fn with_timeout<T>(&mut self, cx: &mut Context<'_>, done: Poll<io::Result<T>>) -> Poll<io::Result<T>> {

@@ -14,8 +14,9 @@ use super::{ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachabl
 use crate::headers::{LOG_POSITION_HEADER, TUNNEL_UPGRADE, VM_HEADER};
 use crate::views::{AdjustedView, LogIn, LoginView, VmView};
 use blixard_transport::Protocol;
+use blixard_transport::http::send_for_tunnel;
 
-/// Stream of bytes to and from a guest.
+/// Stream of bytes to and from a guest. A read fails if the stream was cut.
 pub type Tunnel = TokioIo<hyper::upgrade::Upgraded>;
 
 /// Position in a vm's console log at which a response begins.
@@ -79,13 +80,13 @@ impl Client {
         self.tunnel(&format!("/v1/vms/{name}/screen")).await
     }
 
-    /// Opens a tunnel on a connection of its own, so that one whose reader pauses delays no other.
+    /// Opens a tunnel apart from the connection for requests, so that a reader that pauses delays none of them.
     async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
         let open = || async {
             let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
-            let connection = self.transport.dial_known(node, Protocol::Api).await.map_err(unreachable)?;
-            let request = upgrade_request(path, TUNNEL_UPGRADE)?;
-            let answer = answer_of(self.send_on(&connection, request).await?).await?;
+            let connection = self.transport.connect_for_tunnel(node, Protocol::Api).await.map_err(unreachable)?;
+            let answer = send_for_tunnel(&connection, upgrade_request(path, TUNNEL_UPGRADE)?).await;
+            let answer = answer_of(answer.map_err(|error| self.send_failure(&connection, error))?).await?;
             let stream = hyper::upgrade::on(answer).await.map_err(|error| ClientError::Lost(error.into()))?;
             Ok(TokioIo::new(stream))
         };

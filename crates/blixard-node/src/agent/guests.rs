@@ -11,7 +11,7 @@ use blixard_core::{
     Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Observed, Phase, PublishedPort,
     State, Vm, VmId,
 };
-use blixard_hypervisor::{GuestError, GuestFacts, TunnelEnd};
+use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd};
 use futures::StreamExt;
 
 use super::Agent;
@@ -129,6 +129,13 @@ impl Agent {
     /// Returns a socket that is connected into a running guest.
     pub(crate) async fn tunnel(&self, vm: VmId, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
         self.blocking(move |driver| driver.tunnel(&vm.to_string(), end)).await
+    }
+
+    /// Returns false if the guest has ended. The replica learns that later.
+    pub(crate) async fn is_running(&self, vm: VmId) -> bool {
+        // Only the guard of a running guest has a console.
+        let console = self.blocking(move |driver| driver.console(&vm.to_string())).await;
+        !matches!(console, Err(ConsoleError::NotRunning | ConsoleError::Unknown { .. }))
     }
 }
 

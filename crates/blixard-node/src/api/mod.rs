@@ -4,6 +4,7 @@
 //! into the log. It makes no decisions about vms and images. The types and the client are those of [`blixard_api`].
 
 pub(crate) mod join;
+mod peer_socket;
 mod relay;
 pub(crate) mod server;
 

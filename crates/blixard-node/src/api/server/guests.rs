@@ -9,13 +9,10 @@ use blixard_api::{AdjustedView, Fault, FaultKind, LogIn, LoginView};
 use blixard_core::{VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use http::{StatusCode, header};
-use hyper_util::rt::TokioIo;
-use tokio::net::UnixStream;
 
 use super::forward::ById;
 use super::{Body, Freshness, Json, Path, Query, Server, vms};
 use crate::agent::login_authority;
-use crate::api::relay::carry;
 use blixard_runtime::clock;
 
 /// Lifetime of a certificate. It is used at once, but the clock of a guest may be hours ahead.
@@ -53,14 +50,11 @@ async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> 
     if !is_tunnel(&request) {
         return Err(Fault::bad_request(format!("a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`")));
     }
-    let socket = server.inner.agent.tunnel(vm, end).await.map_err(|error| fault(server, vm, error))?;
-    // Reads, writes and shutdowns are the same system calls for every stream socket.
-    let socket = std::os::unix::net::UnixStream::from(socket);
-    let guest = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
-    let guest = guest.map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    let (slot, agent) = (server.inner.tunnels.slot()?, server.inner.agent.clone());
+    let guest = server.inner.tunnels.connect(&agent, vm, end).await.map_err(|error| fault(server, vm, error))?;
+    let client = hyper::upgrade::on(request);
     tokio::spawn(async move {
-        let carried = async { anyhow::Ok(carry(TokioIo::new(hyper::upgrade::on(request).await?), guest).await?) };
-        if let Err(error) = carried.await {
+        if let Err(error) = slot.serve(client, guest, agent, vm).await {
             tracing::debug!(%vm, %error, "a tunnel failed");
         }
     });

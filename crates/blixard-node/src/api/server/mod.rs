@@ -36,6 +36,7 @@ mod relays;
 pub(super) mod routes;
 mod shares;
 pub(crate) mod tokens;
+mod tunnels;
 mod view;
 mod vms;
 
@@ -129,8 +130,7 @@ struct Inner {
     /// Actions for clients that wait to be recorded in the audit trail.
     audit_queue: AuditQueue,
     consoles: Consoles,
-    /// Places for the tunnels that this node forwards to each other member.
-    tunnels: Mutex<BTreeMap<EndpointId, Arc<tokio::sync::Semaphore>>>,
+    tunnels: tunnels::Tunnels,
 }
 
 impl Server {
@@ -142,7 +142,7 @@ impl Server {
                 uploads: Mutex::default(),
                 audit_queue,
                 consoles: Consoles::default(),
-                tunnels: Mutex::default(),
+                tunnels: tunnels::Tunnels::default(),
             }),
         }
     }

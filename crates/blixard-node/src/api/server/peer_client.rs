@@ -1,7 +1,6 @@
 //! Requests of this node to other members, over the `blixard/peer/1` protocol. The other side is `peer.rs`.
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body as RawBody;
@@ -15,11 +14,10 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::view::STATUS_TIMEOUT;
 use super::{Server, guests};
-use crate::api::relay::{carry, relay};
+use crate::api::relay::relay;
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, FaultKind, Followed, LiveView};
 use blixard_consensus::GroupView;
@@ -33,8 +31,6 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most nodes that are queried at once. The responses of many more would only wait for each other.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
-/// Most tunnels that are forwarded to one member. Each takes a connection, and a member accepts 64 from this node.
-const TUNNELS_A_MEMBER_MAX: usize = 48;
 /// Argument for requests without a body.
 pub(super) const NO_BODY: Option<&()> = None;
 
@@ -56,7 +52,13 @@ async fn exchange_on(
     connection: &Connection,
     request: Request<RawBody>,
 ) -> Result<Result<http::Response<Incoming>, Fault>, Fault> {
-    let answer = wire::send(connection, request).await.map_err(unavailable)?;
+    answer_or_fault(wire::send(connection, request).await).await
+}
+
+async fn answer_or_fault(
+    sent: anyhow::Result<http::Response<Incoming>>,
+) -> Result<Result<http::Response<Incoming>, Fault>, Fault> {
+    let answer = sent.map_err(unavailable)?;
     if answer.status().is_success() || answer.status() == http::StatusCode::SWITCHING_PROTOCOLS {
         return Ok(Ok(answer));
     }
@@ -177,10 +179,11 @@ pub(super) async fn forward(
     mut request: Request<RawBody>,
 ) -> Result<Response, Fault> {
     let client = hyper::upgrade::on(&mut request);
-    let place = guests::is_tunnel(&request).then(|| place_for_tunnel(server, peer)).transpose()?;
-    let mut answer = if place.is_some() {
-        let connection = server.inner.transport.dial_known(peer, Protocol::Peer).await;
-        exchange_on(&connection.map_err(|error| unavailable(error.into()))?, request).await??
+    let slot = guests::is_tunnel(&request).then(|| server.inner.tunnels.slot()).transpose()?;
+    let mut answer = if slot.is_some() {
+        let connection = server.inner.transport.connect_for_tunnel(peer, Protocol::Peer).await;
+        let connection = connection.map_err(|error| unavailable(error.into()))?;
+        answer_or_fault(wire::send_for_tunnel(&connection, request).await).await??
     } else {
         send(server, peer, request).await?
     };
@@ -188,10 +191,11 @@ pub(super) async fn forward(
         let node = hyper::upgrade::on(&mut answer);
         tokio::spawn(async move {
             let passed = async {
+                if let Some(slot) = slot {
+                    return slot.forward(client, node).await;
+                }
                 let (client, node) = tokio::try_join!(client, node)?;
-                let (client, node) = (TokioIo::new(client), TokioIo::new(node));
-                let copied = if place.is_some() { carry(client, node).await } else { relay(client, node).await };
-                anyhow::Ok(copied?)
+                Ok(relay(TokioIo::new(client), TokioIo::new(node)).await?)
             };
             if let Err(error) = passed.await {
                 tracing::debug!(%error, "forwarding a stream failed");
@@ -199,17 +203,6 @@ pub(super) async fn forward(
         });
     }
     Ok(answer.map(RawBody::new))
-}
-
-fn place_for_tunnel(server: &Server, peer: EndpointId) -> Result<OwnedSemaphorePermit, Fault> {
-    let mut tunnels = server.inner.tunnels.lock().expect("no holder of this lock panics");
-    tunnels.retain(|_, places| Arc::strong_count(places) > 1);
-    let places = tunnels.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(TUNNELS_A_MEMBER_MAX)));
-    places.clone().try_acquire_owned().map_err(|_| {
-        let text =
-            format!("{TUNNELS_A_MEMBER_MAX} tunnels to the vm's node are open: ask that node itself, with --addr");
-        Fault::new(FaultKind::Conflict, text)
-    })
 }
 
 /// Fetches a node's view of the Raft group.
