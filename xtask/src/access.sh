@@ -27,15 +27,56 @@ step "ssh opens a shell"
 same "$(echo 'echo "$(id -un)@$(uname -n)"' | blixard vm ssh debian | tail -n 1)" root@debian
 blixard vm exec -t debian -- test -t 0 </dev/null
 
+step "commands take the usual forms, and signals pass in both directions"
+same "$(blixard vm ssh debian -- 'echo a b | wc -w') $(blixard vm ssh debian echo '$HOME')" "2 /root"
+same "$(blixard vm exec -n -u debian -e 'A=a b' debian 'echo "$(id -un) $PWD $A"')" "debian /home/debian a b"
+same "$(exit_code blixard vm exec debian 'kill -KILL $$')" 137
+for user in root debian; do
+    rm -f started
+    "$PROGRAM" vm exec -u $user debian 'echo started; sleep 777' >started &
+    eventually test -s started
+    kill -INT $!
+    wait $! && code=0 || code=$?
+    same "$code $(blixard vm exec debian 'grep -ls "^sleep.777" /proc/[0-9]*/cmdline | wc -l')" "130 0"
+done
+
+step "a refused login names its next step"
+blixard vm ssh nobody@debian true 2>&1 | grep 'next: .*--identity'
+same "$(blixard vm ssh -n -i own debian@debian id -un)" debian
+
+step "forward delivers everything to a reader that pauses"
+port=$((20000 + $$ % 10000))
+"$PROGRAM" vm forward debian $port:80 2>forward.log &
+forward=$!
+trap 'kill $forward' EXIT
+eventually grep 'every user and guest' forward.log
+blixard vm exec debian 'truncate -s 32M /srv/zeros; systemd-run -q python3 -m http.server -d /srv 80'
+download() { bash -c "exec 3<>/dev/tcp/127.0.0.1/$port; printf 'GET /$1 HTTP/1.0\r\n\r\n' >&3; sleep $2; cat <&3"; }
+is_served() { download '' 0 2>/dev/null | grep -q zeros; }
+eventually is_served
+# A node cuts other readers that pause for 30 s.
+same "$(download zeros 55 | tr -dc '\0' | wc -c)" 33554432
+trap - EXIT
+kill $forward
+
 step "cp copies folders in both directions"
 mkdir -p 'site/sub folder'
 cp large 'site/sub folder/grüße'
-blixard vm cp site debian:/srv
+ln -s 'sub folder' site/current
+ln -s ../own site/outside
+: >"site/$(printf 'caf\351\nau lait')"
+chmod 750 'site/sub folder'
+find site -exec touch -h -d @1000000000 {} +
+blixard vm cp -r site debian:/srv
 blixard vm cp debian:/srv/site back
-diff -r site back
+diff -r --no-dereference site back
+describe="find . -printf '%p %y %m %Ts %l\n' | LC_ALL=C sort | cksum"
+same "$(blixard vm exec -w /srv/site debian "$describe")" "$(cd site && sh -c "$describe")"
+same "$(cd back && sh -c "$describe")" "$(cd site && sh -c "$describe")"
 
 step "plain ssh works with the printed configuration, as root and with the user's own key"
-blixard ssh-config >ssh_config
+printf 'Host *\n  User ada\n  ConnectTimeout 1\n' >ssh_config
+blixard ssh-config >>ssh_config
 same "$(env -u BLIXARD_NODE_ADDR ssh -n -F ssh_config debian.blixard id -un)" root
 same "$(ssh -n -F ssh_config -i own debian@debian.blixard id -un)" debian
 

@@ -23,6 +23,7 @@ pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
     (Exit::Removed, "`blixard node`: the node was removed from the cluster"),
     (Exit::Damaged, "a file or image that Blixard stores is damaged or missing"),
     (Exit::Interrupted, "you interrupted the command; a request that it has sent continues"),
+    (Exit::NoLogin, "`run`, `vm ssh`, `vm exec`, `vm cp`: the connection to the guest or the login failed"),
 ];
 
 /// Exit code of the program.
@@ -45,6 +46,7 @@ pub(crate) enum Exit {
     Removed = 12,
     Damaged = 13,
     Interrupted = 130,
+    NoLogin = 255,
 }
 
 impl From<Exit> for ExitCode {
@@ -172,7 +174,7 @@ mod tests {
     #[test]
     fn exit_codes_are_unique() {
         let mut codes: Vec<u8> = EXIT_CODES.iter().map(|(exit, _)| *exit as u8).collect();
-        assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130]);
+        assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130, 255]);
         codes.dedup();
         assert_eq!(codes.len(), EXIT_CODES.len());
     }

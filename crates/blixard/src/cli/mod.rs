@@ -332,7 +332,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Completions(args) => shell::completions(command(), &args),
         Verb::Version => output::print(command().render_version().as_bytes()),
         Verb::Names { line } => block_on(shell::names(&line)),
-        Verb::SshConfig => vm::ssh::print_config(&node),
+        Verb::SshConfig => vm::ssh::config::print(&node),
         Verb::Run(run) => ask(&full_name, vm::run::run(node, *run)),
         Verb::Man(args) => shell::man(command(), &args),
         Verb::Ui(ui) => ask(&full_name, ui::run(node, ui)),

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::process::Child;
 
 use crate::cluster::{Cluster, Plan};
@@ -10,7 +11,7 @@ use crate::http_client;
 use crate::program::{TIMEOUT, eventually, free_port};
 
 /// Command that listens on this host until this value is dropped.
-pub(crate) struct Listening(Child);
+pub(crate) struct Listening(Child, PathBuf);
 
 impl Listening {
     /// Starts a command, and waits until it says where it listens.
@@ -18,13 +19,18 @@ impl Listening {
         let (mut command, notes) =
             (cluster.env.command(&line.split(' ').collect::<Vec<_>>()), cluster.env.path("notes"));
         command.args(["--addr", &cluster.registry(1)]).stderr(std::fs::File::create(&notes).unwrap());
-        let mut listening = Self(command.spawn().unwrap());
+        let mut listening = Self(command.spawn().unwrap(), notes);
         eventually(line, || {
-            let notes = std::fs::read_to_string(&notes).unwrap();
+            let notes = listening.notes();
             assert!(listening.0.try_wait().unwrap().is_none(), "{line}: {notes}");
             notes.contains("Ctrl-C ends").then_some(())
         });
         listening
+    }
+
+    /// Returns what the command has written to standard error.
+    pub(crate) fn notes(&self) -> String {
+        std::fs::read_to_string(&self.1).unwrap()
     }
 }
 

@@ -61,7 +61,12 @@ pub(crate) fn guest_file(name: &str) -> String {
 impl Cluster {
     /// Imports the test guest as image `tiny`.
     pub(crate) fn import_tiny(&self, id: usize) {
-        let (kernel, initrd) = (guest_file("vmlinuz"), guest_file("initrd.gz"));
+        self.import_guest(id, "initrd.gz");
+    }
+
+    /// Imports the test guest as image `tiny`, with one of its initial ramdisks.
+    pub(crate) fn import_guest(&self, id: usize, initrd: &str) {
+        let (kernel, initrd) = (guest_file("vmlinuz"), guest_file(initrd));
         let import = ["image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd];
         self.run(id, &[&import[..], &["--cmdline", QUICK_BOOT]].concat()).ends_with(0);
     }

@@ -1,8 +1,15 @@
-//! The screen of a real guest in the dashboard.
+//! The screen of a real guest in the dashboard, and through `vm screen`.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use des::cipher::{BlockEncrypt, KeyInit};
+
+use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::GuestPermits;
 use crate::program::dashboard::{Browser, Dashboard};
+use crate::program::{TIMEOUT, eventually};
 
 /// Returns a disk whose boot code fills the screen with colour 4 (red), and then with the colour of each typed digit.
 fn painter() -> Vec<u8> {
@@ -16,6 +23,31 @@ fn painter() -> Vec<u8> {
     disk.resize(1 << 20, 0);
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     disk
+}
+
+fn read<const N: usize>(stream: &mut TcpStream) -> [u8; N] {
+    let mut bytes = [0; N];
+    stream.read_exact(&mut bytes).unwrap();
+    bytes
+}
+
+/// Logs in as a VNC viewer. Returns the width of the screen, or `None` if the password is refused.
+fn screen_width(port: u16, password: &str) -> Option<u16> {
+    let mut viewer = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    viewer.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let version: [u8; 12] = read(&mut viewer);
+    viewer.write_all(&version).unwrap();
+    assert_eq!(read(&mut viewer), [1, 2], "a password is the only way in");
+    viewer.write_all(&[2]).unwrap();
+
+    let mut challenge: [u8; 16] = read(&mut viewer);
+    let cipher = des::Des::new_from_slice(&password.bytes().map(u8::reverse_bits).collect::<Vec<_>>()).unwrap();
+    challenge.chunks_mut(8).for_each(|block| cipher.encrypt_block(block.into()));
+    viewer.write_all(&challenge).unwrap();
+    (read(&mut viewer) == [0; 4]).then(|| {
+        viewer.write_all(&[1]).unwrap();
+        u16::from_be_bytes(read(&mut viewer))
+    })
 }
 
 #[test]
@@ -39,4 +71,11 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
     browser.type_into("canvas", "2");
     shows("green", [false, true, false]);
     assert_eq!(browser.errors(), [""; 0]);
+
+    let port = free_tcp_port();
+    let screen = Listening::start(&cluster, &format!("vm screen desktop --port {port}"));
+    let notes = screen.notes();
+    let password = notes.split_once("password ").and_then(|(_, rest)| rest.get(..8)).unwrap();
+    assert_eq!((screen_width(port, "11111111"), screen_width(port, password)), (None, Some(640)));
+    eventually("a line about the guess", || screen.notes().contains("the password is wrong").then_some(()));
 }

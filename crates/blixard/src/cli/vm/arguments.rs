@@ -1,6 +1,6 @@
 //! Commands of `blixard vm`, with their arguments and help texts.
 
-use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_api::StopVm;
@@ -13,7 +13,7 @@ use super::super::output::Output;
 use super::super::values;
 use super::ssh::{Destination, Patience};
 use super::wait::Limit;
-use super::{create, logs};
+use super::{copy, create, logs, ssh};
 use crate::failure::Exit;
 
 /// Time to wait for a stopped vm in addition to the guest's own time limit. Killing a guest takes milliseconds; the
@@ -36,49 +36,27 @@ pub(in crate::cli) enum Verb {
     /// Open a shell in the guest, as root unless you name a user. This needs no published port.
     #[command(after_help = "Examples:
   blixard vm ssh web
-  blixard vm ssh debian@web      log in with a key of your own")]
-    Ssh {
-        /// The vm.
-        #[arg(value_name = "[USER@]NAME")]
-        to: Destination,
-        /// Run this command instead of a shell.
-        #[arg(value_name = "COMMAND", last = true)]
-        command: Vec<String>,
-        #[command(flatten)]
-        patience: Patience,
-    },
-    /// Run a command in the guest, with your standard input and output.
+  blixard vm ssh web 'ls /var/log | wc -l'
+  blixard vm ssh debian@web      log in with a key of your own
+
+The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails.")]
+    Ssh(ssh::SshArgs),
+    /// Run a command in the guest, with your standard input and output. Ctrl-C interrupts it there.
     #[command(after_help = "Examples:
   blixard vm exec web -- uname -a
-  blixard vm exec web -- sh -c 'ls /var/log | wc -l'
-  blixard vm exec -t web -- top
+  blixard vm exec web 'ls /var/log | wc -l'
+  blixard vm exec -it web top
+  blixard vm exec -u www-data -w /srv -e MODE=test web ./check
 
-The exit code is that of the command, or 255 if the connection fails.")]
-    Exec {
-        /// The vm.
-        #[arg(value_name = "[USER@]NAME")]
-        to: Destination,
-        /// The program and its arguments. No shell expands them.
-        #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
-        command: Vec<String>,
-        /// Give the command a terminal.
-        #[arg(short, long)]
-        tty: bool,
-        #[command(flatten)]
-        patience: Patience,
-    },
-    /// Copy files and folders to or from a guest.
+The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails.")]
+    Exec(ssh::ExecArgs),
+    /// Copy files and folders to or from a guest, with their links, modes and times.
     #[command(after_help = "Examples:
-  blixard vm cp ./site web:/var/www
+  blixard vm cp ./site web:/var/www        makes /var/www/site
+  blixard vm cp ./site/. web:/var/www      copies only the content of the folder
   blixard vm cp web:/var/log/syslog .")]
-    Cp {
-        /// The sources, then the target. A path in a vm is [USER@]NAME:PATH.
-        #[arg(value_name = "PATH", required = true, num_args = 2..)]
-        paths: Vec<OsString>,
-        #[command(flatten)]
-        patience: Patience,
-    },
-    /// Forward TCP ports of this host to the guest, until Ctrl-C.
+    Cp(copy::CopyArgs),
+    /// Forward TCP ports of this host to the guest, until Ctrl-C. Every user and guest of this host can use them.
     #[command(after_help = "Examples:
   blixard vm forward web 8080:80      localhost:8080 reaches port 80 of the guest
   blixard vm forward db 5432")]
@@ -86,10 +64,10 @@ The exit code is that of the command, or 255 if the connection fails.")]
         #[command(flatten)]
         vm: Named,
         /// The ports: [[ADDRESS:]LOCAL_PORT:]GUEST_PORT. The default address is 127.0.0.1.
-        #[arg(value_name = "PORTS", required = true, value_parser = super::tunnel::ports)]
+        #[arg(value_name = "PORTS", required = true, value_parser = super::forward::ports)]
         ports: Vec<PublishedPort>,
     },
-    /// Offer the guest's screen to a VNC viewer on this host, until Ctrl-C.
+    /// Offer the guest's screen to a VNC viewer on this host, until Ctrl-C. Prints a new password each time.
     #[command(after_help = "Examples:
   blixard vm screen desktop")]
     Screen {
@@ -121,6 +99,9 @@ The exit code is that of the command, or 255 if the connection fails.")]
     SshProxy {
         /// The host name that ssh connects to.
         to: Destination,
+        /// Pass ssh a connection to this socket, behind which another command has a tunnel.
+        #[arg(long, value_name = "FILE")]
+        socket: Option<PathBuf>,
         #[command(flatten)]
         patience: Patience,
     },
@@ -129,6 +110,9 @@ The exit code is that of the command, or 255 if the connection fails.")]
     SshLogin {
         /// The host name that ssh connects to.
         to: Destination,
+        /// Write the key and the certificate into this folder.
+        #[arg(long, value_name = "DIR")]
+        folder: Option<PathBuf>,
     },
     /// Start a vm that is stopped or has failed.
     #[command(after_help = "Examples:

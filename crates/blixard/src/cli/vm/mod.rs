@@ -2,8 +2,10 @@
 
 mod arguments;
 pub(super) mod console;
+mod copy;
 mod create;
 mod explain;
+mod forward;
 mod log_reader;
 mod logs;
 mod retry;
@@ -15,8 +17,8 @@ pub(super) mod ssh;
 mod ssh_keys;
 pub(super) mod terminal;
 pub(super) mod text;
-mod tunnel;
 mod user_data;
+mod vnc;
 pub(super) mod wait;
 
 use blixard_api::{Client, ExplainView, VmView};
@@ -45,15 +47,16 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
-        Verb::Ssh { to, command, patience } => ssh::shell(&node, &to, &command, false, patience).await,
-        Verb::Exec { to, command, tty, patience } => ssh::shell(&node, &to, &command, tty, patience).await,
-        Verb::Cp { paths, patience } => ssh::copy(&node, &paths, patience).await,
-        Verb::SshProxy { to, patience } => {
-            node.ask(async |client| tunnel::pipe_to_ssh(client, &to.vm, patience.time).await).await
+        Verb::Ssh(arguments) => ssh::run(&node, arguments.into()).await,
+        Verb::Exec(arguments) => ssh::run(&node, arguments.into()).await,
+        Verb::Cp(arguments) => copy::run(&node, arguments).await,
+        Verb::SshProxy { socket: Some(socket), .. } => ssh::proxy::pass_socket(&socket),
+        Verb::SshProxy { to, socket: None, patience } => {
+            node.ask(async |client| ssh::proxy::pipe(client, &to.vm, patience.time).await).await
         }
-        Verb::SshLogin { to } => ssh::log_in_for_ssh(&node, &to).await,
-        Verb::Forward { vm, ports } => node.ask(async |client| tunnel::forward(client, &vm.name, &ports).await).await,
-        Verb::Screen { vm, port } => node.ask(async |client| tunnel::screen(client, &vm.name, port).await).await,
+        Verb::SshLogin { to, folder } => ssh::login::for_plain_ssh(&node, &to.vm, folder).await,
+        Verb::Forward { vm, ports } => node.ask(async |client| forward::run(client, &vm.name, &ports).await).await,
+        Verb::Screen { vm, port } => node.ask(async |client| vnc::run(client, &vm.name, port).await).await,
         Verb::Set(set) => {
             let change = set.change()?;
             node.ask(async |client| set.run(client, &change).await).await

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use blixard_api::{Client, ClientError, FaultKind, ssh};
+use blixard_api::{Client, ClientError, FaultKind};
 use blixard_core::{ImageName, VmName};
 use clap::Args;
 
 use super::super::connect::NodeAddress;
 use super::super::{image, output};
 use super::create::Settings;
-use super::ssh::{Destination, Patience};
+use super::ssh::{Patience, Session, boot};
+use super::text;
 use super::wait::{Goal, Limit, Wait};
-use super::{text, tunnel};
 use crate::failure::{Exit, Failure};
 
 /// Characters of an image's name in the name of its vm. The rest is for a number.
 const STEM_CHARS_MAX: usize = 50;
-/// Longest wait for the guest's network before ssh starts, and says that it waits.
+/// Longest wait for the guest's network before the wait for its ssh server begins.
 const NETWORK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Arguments of `blixard run`.
@@ -34,7 +34,7 @@ pub(in crate::cli) struct Run {
     patience: Patience,
     /// Run this command instead of a shell.
     #[arg(value_name = "COMMAND", last = true)]
-    command: Vec<String>,
+    command: Vec<std::ffi::OsString>,
 }
 
 /// Runs the command. Returns only on failure.
@@ -79,12 +79,14 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
             "vm {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
             text::on_node(&view)
         ));
-        // A connection that ssh opened earlier would still reach the server later, and delay the real one. After a failure,
-        // ssh's own attempt reports the reason.
-        let _ =
-            tokio::time::timeout(NETWORK_WAIT_MAX.min(run.patience.time), tunnel::wait_for_network(client, name)).await;
+        // A connection that was opened earlier would still reach the server later, and delay the real one. After a failure,
+        // the wait for ssh reports the reason.
+        tokio::select! {
+            _ = tokio::time::timeout(NETWORK_WAIT_MAX.min(run.patience.time), boot::wait_for_network(client, name)) => {}
+            _ = tokio::signal::ctrl_c() => return Err(Failure::new(Exit::Interrupted, "interrupted").into()),
+        }
         Ok(view.name)
     };
-    let to = Destination { user: ssh::USER.to_owned(), vm: node.ask(start).await? };
-    super::ssh::shell(&node, &to, &run.command, false, run.patience).await
+    let name = node.ask(start).await?;
+    super::ssh::run(&node, Session::as_root(name, run.command, run.patience)).await
 }

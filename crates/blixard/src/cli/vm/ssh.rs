@@ -1,214 +1,273 @@
-//! `blixard vm ssh`, `exec` and `cp`, and `blixard ssh-config`: run OpenSSH's programs through a tunnel.
+//! Runs OpenSSH's client for `blixard run`, `vm ssh`, `vm exec` and `vm cp`.
 //!
-//! A login as root uses a key that follows from the user's client key, and a certificate from the cluster. Other users
-//! log in with their own ssh keys. Host keys are not checked, because the tunnel already leads to exactly one guest.
+//! This process holds the tunnel, and ssh gets a socket to it. So the command can tell a lost connection from a refused
+//! login and from the end of the guest's program. ssh reads no configuration file. It checks no host key, because the
+//! tunnel already leads to exactly one guest.
 
-use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
+mod arguments;
+pub(super) mod boot;
+mod command;
+pub(in crate::cli) mod config;
+pub(super) mod login;
+pub(super) mod proxy;
+mod signals;
+
+use std::io::IsTerminal;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::process::Stdio;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
-use blixard_api::user::UserState;
-use blixard_api::{Client, LogIn, ssh};
-use blixard_core::{VmName, VmPhase};
-use blixard_node::transport::write_private;
-use clap::Args;
+use anyhow::Context;
+use blixard_api::{Client, ssh};
+use nix::sys::signal::Signal;
+use tempfile::TempDir;
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::super::connect::NodeAddress;
-use super::super::{output, values};
 use crate::failure::{Exit, Failure};
+pub(super) use arguments::{Access, Destination, ExecArgs, Patience, Session, SshArgs};
+use command::quoted;
+pub(super) use signals::Signals;
 
-/// Ending of the host names that the configuration of ssh covers.
-const DOMAIN: &str = ".blixard";
-/// Time for a guest to boot, when plain ssh connects.
-const BOOT_TIME: Duration = Duration::from_secs(300);
+/// Exit code of ssh for its own failures.
+const SSH_FAILED: i32 = Exit::NoLogin as i32;
+/// Time for ssh to restore the terminal after its connection has ended.
+const END_TIME: Duration = Duration::from_secs(2);
+/// Time in which the last message of ssh leaves this process. Without it, the guest logs a reset.
+const LAST_MESSAGE_TIME: Duration = Duration::from_millis(5);
+/// Time limit for sending a signal to the guest's command.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest path of a temporary folder for sockets. With their names it must stay below 108 bytes.
+const TEMP_PATH_BYTES_MAX: usize = 50;
+/// Files in the temporary folder: the socket to the tunnel, that for further sessions, and the messages of ssh.
+const TUNNEL_SOCKET: &str = "tunnel";
+const CONTROL_SOCKET: &str = "control";
+const LOG: &str = "log";
 
-/// A vm, and the user to log in as.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) struct Destination {
-    pub(super) user: String,
-    pub(super) vm: VmName,
+/// Runs a shell or a command in the guest, and ends this process with its exit code. Returns only on failure.
+pub(super) async fn run(node: &NodeAddress, session: Session) -> anyhow::Result<()> {
+    let code = node.ask(async |client| supervise(client, node, &session).await).await?;
+    std::process::exit(code)
 }
 
-impl FromStr for Destination {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (user, vm) = text.rsplit_once('@').unwrap_or((ssh::USER, text));
-        if user.is_empty() || user.starts_with('-') || !user.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) {
-            return Err(format!("{user:?} is not the name of a user"));
+async fn supervise(client: &Client, node: &NodeAddress, session: &Session) -> anyhow::Result<i32> {
+    let Session { to, access, command, .. } = session;
+    let mut signals = Signals::listen()?;
+    let (identity, greeted) = tokio::select! {
+        reached = reach(client, node, to, access) => reached?,
+        (signal, _) = signals.next() => return Ok(code_of(signal)),
+    };
+
+    let is_interactive = command.is_none() && !session.has_no_input && std::io::stdin().is_terminal();
+    let has_terminal = session.wants_terminal.unwrap_or(is_interactive);
+    let line = command.as_ref().map(|command| command.line(greeted.has_posix_shell()));
+    let mut ssh = Ssh::start(greeted, to, identity, |ssh| {
+        ssh.arg(if has_terminal { "-tt" } else { "-T" });
+        ssh.args(session.has_no_input.then_some("-n")).args(session.forwards_agent.then_some("-A"));
+        ssh.args(["--", &to.host()]).args(line);
+    })?;
+
+    let mut passed = None;
+    loop {
+        let (signal, is_repeated) = tokio::select! {
+            // A shell without a command has no parent that reports its signal.
+            code = ssh.wait() => return code.map(|code| passed.filter(|_| code == SSH_FAILED).map_or(code, code_of)),
+            received = signals.next() => received,
+        };
+        // A terminal in the guest gets its keys directly, and a hangup when the connection ends.
+        if !(has_terminal && std::io::stdin().is_terminal()) {
+            let is_passed = tokio::select! {
+                is_passed = ssh.signal_command(if is_repeated { Signal::SIGKILL } else { signal }) => is_passed,
+                () = signals.repetition() => {
+                    // The guest is slow or hangs, and the user wants to leave.
+                    let _ = timeout(END_TIME, ssh.signal_command(Signal::SIGKILL)).await;
+                    false
+                }
+            };
+            if is_passed && !is_repeated {
+                passed = Some(signal);
+                continue;
+            }
         }
-        let vm = vm.strip_suffix(DOMAIN).unwrap_or(vm).parse().map_err(|error| format!("{error}"))?;
-        Ok(Self { user: user.to_owned(), vm })
+        ssh.hang_up().await;
+        return Ok(code_of(signal));
     }
 }
 
-impl Destination {
-    fn host(&self) -> String {
-        format!("{}@{}{DOMAIN}", self.user, self.vm)
-    }
+/// Returns the exit code of a program that a signal has ended.
+fn code_of(signal: Signal) -> i32 {
+    128 + signal as i32
 }
 
-/// Time limit for a guest that still boots.
-#[derive(Debug, Clone, Copy, Args)]
-pub(in crate::cli) struct Patience {
-    /// Wait at most this long for the guest's ssh server.
-    #[arg(long = "timeout", value_name = "TIME", default_value = "5m", value_parser = values::duration)]
-    pub(super) time: Duration,
-}
-
-/// Runs a shell in the guest, or a command with exactly these arguments. Returns only on failure.
-pub(super) async fn shell(
+/// Returns the options of the login, and a tunnel to the guest's ssh server.
+async fn reach(
+    client: &Client,
     node: &NodeAddress,
     to: &Destination,
-    command: &[String],
-    wants_terminal: bool,
-    patience: Patience,
-) -> anyhow::Result<()> {
-    let mut arguments: Vec<OsString> = wants_terminal.then(|| "-tt".into()).into_iter().collect();
-    arguments.extend(["--".into(), to.host().into()]);
-    arguments.extend(command.iter().map(|word| OsString::from(quoted(word))));
-    replace_process(node, "ssh", std::slice::from_ref(to), arguments, patience).await
+    access: &Access,
+) -> anyhow::Result<(Vec<String>, boot::Greeted)> {
+    let identity = login::prepare(client, node, to, access).await?;
+    Ok((identity, boot::wait_for_ssh(client, &to.vm, access.patience.time).await?))
 }
 
-/// Copies files and folders from or to a guest. Returns only on failure.
-pub(super) async fn copy(node: &NodeAddress, paths: &[OsString], patience: Patience) -> anyhow::Result<()> {
-    let (mut guests, mut arguments) = (Vec::new(), vec![OsString::from("-r"), "--".into()]);
-    for path in paths {
-        let bytes = path.as_encoded_bytes();
-        // As in scp, a colon before the first slash ends the name of a guest.
-        let colon = bytes.iter().position(|byte| b":/".contains(byte)).filter(|at| *at > 0 && bytes[*at] == b':');
-        let Some(colon) = colon else {
-            arguments.push(path.clone());
-            continue;
-        };
-        let guest: Destination = String::from_utf8_lossy(&bytes[..colon]).parse().map_err(|error| {
-            Failure::usage(format!("{}: {error}", path.display()))
-                .next_step("write a local path with a colon as ./PATH")
+/// A running ssh, and its connection to a guest.
+pub(super) struct Ssh {
+    process: Child,
+    to: Destination,
+    folder: TempDir,
+    carrier: AbortOnDropHandle<()>,
+    /// Reason why the connection ended while ssh still needed it.
+    loss: Arc<OnceLock<String>>,
+}
+
+impl Ssh {
+    /// Starts the guest's SFTP server. Returns its input and output too.
+    pub(super) async fn sftp(
+        client: &Client,
+        node: &NodeAddress,
+        to: &Destination,
+        access: &Access,
+    ) -> anyhow::Result<(Self, ChildStdin, ChildStdout)> {
+        let (identity, greeted) = reach(client, node, to, access).await?;
+        let mut ssh = Self::start(greeted, to, identity, |ssh| {
+            ssh.args(["-T", "-s", "--", &to.host(), "sftp"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         })?;
-        arguments.push(std::os::unix::ffi::OsStringExt::from_vec([guest.host().as_bytes(), &bytes[colon..]].concat()));
-        guests.push(guest);
+        let (input, output) = ssh.process.stdin.take().zip(ssh.process.stdout.take()).expect("both are piped");
+        Ok((ssh, input, output))
     }
-    if guests.is_empty() {
-        bail!(Failure::usage("no path is in a vm").next_step("write a path in a vm as NAME:PATH, as in web:/var/www"));
-    }
-    replace_process(node, "scp", &guests, arguments, patience).await
-}
 
-/// Replaces this process with ssh or scp, so that its exit code, signals and terminal are those of the command.
-async fn replace_process(
-    node: &NodeAddress,
-    program: &str,
-    guests: &[Destination],
-    arguments: Vec<OsString>,
-    patience: Patience,
-) -> anyhow::Result<()> {
-    let folder = folder(node)?;
-    let prepare = async |client: &Client, guest: &Destination| {
-        let phase = client.vm(&guest.vm).await?.phase;
-        if phase != VmPhase::Running.word() {
-            let failure = Failure::new(Exit::Conflict, format!("vm {} is {phase}", guest.vm));
-            bail!(failure.next_step(format!("`blixard vm start {}` starts it", guest.vm)));
+    /// Starts ssh with the options of a login. `finish` adds the other arguments.
+    fn start(
+        greeted: boot::Greeted,
+        to: &Destination,
+        identity: Vec<String>,
+        finish: impl FnOnce(&mut Command),
+    ) -> anyhow::Result<Self> {
+        let folder = private_folder().context("make a temporary folder")?;
+        let path = |name: &str| folder.path().join(name);
+        let listener = tokio::net::UnixListener::bind(path(TUNNEL_SOCKET)).context("make a socket for ssh")?;
+        let program = std::env::current_exe().context("find this program")?;
+        let proxy =
+            [&*program.to_string_lossy(), "vm", "ssh-proxy", "--socket", &path(TUNNEL_SOCKET).to_string_lossy()]
+                .map(|word| quoted(word).replace('%', "%%"));
+
+        let mut command = ssh_command();
+        let own = [format!("ProxyCommand {} %h", proxy.join(" ")), "ProxyUseFdpass yes".to_owned()];
+        let options = own.into_iter().chain(config::HOST_OPTIONS.map(str::to_owned)).chain(identity);
+        command.args(options.flat_map(|option| ["-o".to_owned(), option]));
+        command.arg("-E").arg(path(LOG)).args(["-M", "-S"]).arg(path(CONTROL_SOCKET));
+        finish(&mut command);
+        let process = command.spawn().context("start sh")?;
+
+        let loss = Arc::default();
+        let carrier = AbortOnDropHandle::new(tokio::spawn(proxy::serve(listener, greeted, Arc::clone(&loss))));
+        Ok(Self { process, to: to.clone(), folder, carrier, loss })
+    }
+
+    /// Waits until ssh ends. Returns the exit code of the guest's program, or the reason why there is none.
+    pub(super) async fn wait(&mut self) -> anyhow::Result<i32> {
+        let status = tokio::select! {
+            status = self.process.wait() => status.context("wait for ssh")?,
+            never = signals::follow_stops() => match never {},
+        };
+        tokio::time::sleep(LAST_MESSAGE_TIME).await;
+
+        // ssh creates its log first of all.
+        let log = std::fs::read(self.folder.path().join(LOG));
+        let code = status.code().with_context(|| format!("ssh has ended with {status}"))?;
+        if log.is_err() && code != 0 {
+            return Err(Failure::new(Exit::Failure, "ssh did not start")
+                .next_step("install the OpenSSH client")
+                .into());
         }
-        if guest.user == ssh::USER { log_in(client, &folder, &guest.vm).await } else { Ok(()) }
+        let log = String::from_utf8_lossy(&log.unwrap_or_default()).into_owned();
+        if let Some(failure) = failure(&self.to, &log, self.loss.get()).filter(|_| code == SSH_FAILED) {
+            return Err(failure.into());
+        }
+        Ok(code)
+    }
+
+    /// Sends a signal to the guest's command, through a second session. Returns false if no command got it.
+    async fn signal_command(&self, signal: Signal) -> bool {
+        let mut second = ssh_command();
+        second.args(["-o", "ProxyCommand false", "-S"]).arg(self.folder.path().join(CONTROL_SOCKET));
+        second.args(["--", &self.to.host(), &command::signal_others(signal)]);
+        second.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        timeout(SIGNAL_TIMEOUT, second.status()).await.is_ok_and(|status| status.is_ok_and(|status| status.success()))
+    }
+
+    /// Ends the connection, and waits for ssh.
+    pub(super) async fn hang_up(mut self) {
+        self.carrier.abort();
+        // Dropping the process kills it.
+        let _ = timeout(END_TIME, self.process.wait()).await;
+    }
+}
+
+/// Returns ssh without a configuration. It ignores the signals that a terminal sends to all processes of a command:
+/// they are meant for the guest's program.
+fn ssh_command() -> Command {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", "trap '' HUP INT QUIT TERM; exec ssh -F /dev/null \"$@\"", "sh"]);
+    // ssh runs its proxy command with this shell.
+    command.env("SHELL", "/bin/sh").kill_on_drop(true);
+    command
+}
+
+/// Returns the settings that ssh would use for a host, with the user's configuration or without it.
+async fn settings(to: &Destination, with_configuration: bool) -> String {
+    let mut ssh = Command::new("ssh");
+    let without: &[&str] = if with_configuration { &[] } else { &["-F", "/dev/null"] };
+    let printed = ssh.args(without).args(["-G", "--", &to.host()]).stdin(Stdio::null()).output().await;
+    printed.map(|printed| String::from_utf8_lossy(&printed.stdout).into_owned()).unwrap_or_default()
+}
+
+fn private_folder() -> std::io::Result<TempDir> {
+    // ssh expands some characters in the path of its socket.
+    let is_usable = |path: &PathBuf| {
+        path.is_absolute()
+            && path.to_str().is_some_and(|text| text.len() <= TEMP_PATH_BYTES_MAX && quoted(text) == text)
     };
-    node.ask(async |client| futures::future::try_join_all(guests.iter().map(|guest| prepare(client, guest))).await)
-        .await?;
-    let mut options = options(node, patience.time)?;
-    if guests.iter().any(|guest| guest.user == ssh::USER) {
-        options.extend(root_options(&folder)?);
-    }
-    let mut command = std::process::Command::new(program);
-    command.args(options.iter().flat_map(|option| ["-o", option])).args(arguments);
-    let error = command.exec();
-    bail!(Failure::new(Exit::Failure, format!("start {program}: {error}")).next_step("install the OpenSSH client"))
+    let parent = Some(std::env::temp_dir()).filter(is_usable);
+    let mut folder = tempfile::Builder::new();
+    folder.prefix("blixard-ssh-").permissions(std::fs::Permissions::from_mode(0o700));
+    folder.tempdir_in(parent.as_deref().unwrap_or(Path::new("/tmp")))
 }
 
-/// Returns the folder for the key and the certificates. Vms of several clusters may have one name, so each choice of
-/// nodes has its own.
-fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
-    let choice = blake3::hash(node.flags().join(" ").as_bytes()).to_hex();
-    Ok(std::path::absolute(UserState::locate()?.dir())?.join("ssh").join(&choice[..16]))
-}
+/// Explains the exit code 255 of ssh. Returns `None` if it is the code of the guest's program.
+fn failure(to: &Destination, log: &str, loss: Option<&String>) -> Option<Failure> {
+    let Destination { user, vm } = to;
+    let lines: Vec<&str> = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let said = lines.join("; ");
 
-async fn log_in(client: &Client, folder: &Path, vm: &VmName) -> anyhow::Result<()> {
-    let key = ssh::Key::of_client(&UserState::locate()?.client_key()?.to_bytes());
-    let login = client.log_in(vm, &LogIn { key: key.public_key().to_string() }).await?;
-    let (path, content) = (folder.join("key"), key.private_file());
-    if std::fs::read_to_string(&path).ok().as_ref() != Some(&content) {
-        write_private(&path, content.as_bytes())?;
-    }
-    write_private(&folder.join(format!("{vm}{DOMAIN}-cert.pub")), login.certificate.as_bytes())
-}
-
-/// Fetches the certificate for a host name of plain ssh.
-pub(super) async fn log_in_for_ssh(node: &NodeAddress, to: &Destination) -> anyhow::Result<()> {
-    let folder = folder(node)?;
-    node.ask(async |client| log_in(client, &folder, &to.vm).await).await
-}
-
-/// Returns this program with the flags that select the nodes, as a command in the configuration of ssh.
-fn own_command(node: &NodeAddress) -> anyhow::Result<String> {
-    let program = std::env::current_exe().context("find this program")?.to_string_lossy().into_owned();
-    let words: Vec<String> = std::iter::once(program).chain(node.flags()).map(|word| quoted(&word)).collect();
-    Ok(words.join(" ").replace('%', "%%"))
-}
-
-fn options(node: &NodeAddress, boot_time: Duration) -> anyhow::Result<Vec<String>> {
-    let proxy = format!("ProxyCommand {} vm ssh-proxy --timeout {}s %h", own_command(node)?, boot_time.as_secs());
-    let others = ["StrictHostKeyChecking no", "UserKnownHostsFile /dev/null", "LogLevel ERROR", "ControlPath none"];
-    Ok(std::iter::once(proxy).chain(others.map(str::to_owned)).collect())
-}
-
-fn root_options(folder: &Path) -> anyhow::Result<Vec<String>> {
-    let folder = folder.to_str().filter(|folder| !folder.contains(['"', '\n', '\\']));
-    let folder =
-        folder.context("ssh cannot use a state folder with this name; set BLIXARD_STATE_DIR")?.replace('%', "%%");
-    Ok(vec![
-        format!("IdentityFile \"{folder}/key\""),
-        format!("CertificateFile \"{folder}/%h-cert.pub\""),
-        // A server gives up after six keys, which an agent may have.
-        "IdentitiesOnly yes".to_owned(),
-    ])
-}
-
-/// Prints the configuration with which plain ssh reaches all guests.
-pub(in crate::cli) fn print_config(node: &NodeAddress) -> anyhow::Result<()> {
-    let indented = |options: Vec<String>| options.iter().map(|option| format!("    {option}\n")).collect::<String>();
-    let (all, root) = (indented(options(node, BOOT_TIME)?), indented(root_options(&folder(node)?)?));
-    let (user, own) = (ssh::USER, own_command(node)?);
-    let text = format!(
-        "\n# Guests of Blixard, as in `ssh web{DOMAIN}`.\nHost *{DOMAIN}\n    User {user}\n{all}\
-         Match host *{DOMAIN} user {user} exec \"{own} vm ssh-login %h\"\n{root}Match all\n"
-    );
-    output::print(text.as_bytes())
-}
-
-/// Quotes a word for a shell, unless it is plain.
-fn quoted(word: &str) -> String {
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./:,+@".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_shell_reads_quoted_words_unchanged() {
-        let words = ["plain", "", "two words", "it's", "$(reboot)", "a\nb", "*", "~", "A=1", "\\", "\"grüße\""];
-        let script = format!("printf '[%s]' {}", words.map(quoted).join(" "));
-        let printed = std::process::Command::new("sh").args(["-c", &script]).output().unwrap().stdout;
-        assert_eq!(String::from_utf8(printed).unwrap(), words.map(|word| format!("[{word}]")).concat());
-    }
-
-    #[test]
-    fn a_destination_is_never_an_option_of_ssh() {
-        let host = |text: &str| text.parse::<Destination>().map(|to| to.host()).ok();
-        assert_eq!(host("web").unwrap(), "root@web.blixard");
-        assert_eq!(host("ada@web.blixard").unwrap(), "ada@web.blixard");
-        assert_eq!([host("-oProxyCommand=x@web"), host("@web"), host("a b@web"), host("web;x")], [const { None }; 4]);
-    }
+    let (message, next_step) = if log.contains("Permission denied (") || log.contains("Too many authentication") {
+        let next_step = if user == ssh::USER {
+            format!(
+                "the guest must have run cloud-init, and allow root to log in with a key. `blixard vm logs {vm}` shows its \
+                 boot, and `blixard vm console {vm}` its console. USER@{vm} logs in with a key of your own"
+            )
+        } else {
+            format!(
+                "name your key with --identity FILE; it must be in ~{user}/.ssh/authorized_keys of the guest. \
+                 `blixard vm ssh {vm}` logs in as root, and needs no key"
+            )
+        };
+        (format!("VM {vm} refused the login as {user}"), next_step)
+    } else if log.contains("subsystem request failed") {
+        let next_step =
+            format!("install OpenSSH's sftp-server in the guest, or pipe tar through `blixard vm exec {vm}`");
+        (format!("VM {vm} has no SFTP server"), next_step)
+    } else if let Some(loss) = loss {
+        let next_step = format!("a command may still run in the guest; `blixard vm status {vm}` shows the VM's state");
+        (format!("lost the connection to VM {vm}: {loss}"), next_step)
+    } else if !lines.is_empty() {
+        (format!("ssh to VM {vm} failed: {said}"), format!("`blixard vm console {vm}` works without ssh"))
+    } else {
+        return None;
+    };
+    Some(Failure::new(Exit::NoLogin, message).next_step(next_step))
 }
