@@ -36,6 +36,7 @@ mod stream_timeouts;
 mod survey;
 mod ticket;
 mod traffic;
+pub mod tunnel;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -116,6 +117,7 @@ struct Inner {
     access: AccessList,
     slots: ConnectionSlots,
     connections: Connections,
+    tunnels: tunnel::Pool,
     hops: Hops,
     relays: Relays,
     monitor: ConnectionMonitor,
@@ -185,6 +187,7 @@ impl Transport {
             interfaces: host_addresses::Recent::default(),
             mapping: Mapping::default(),
             neighbours,
+            tunnels: tunnel::Pool::default(),
             incarnation,
             acceptor,
         };
