@@ -116,7 +116,8 @@ pub const SCHEMA: &[Tool] = &[Tool::Python];
 /// Tools for building the Debian image.
 pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk, Tool::Mtools, Tool::QemuImg];
 /// Tools for the tasks `boot` and `access`.
-pub const SCENARIOS: &[Tool] = &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
+pub const SCENARIOS: &[Tool] =
+    &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
 /// Tools for all tasks.
 pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS];
 

@@ -21,7 +21,7 @@ pub fn boot() -> Result<()> {
 
 /// Tests shells, copies and the guest agent with a Debian guest, through a node that does not run it.
 pub fn access() -> Result<()> {
-    run("access", include_str!("../access.sh"))
+    run("access", include_str!("access.sh"))
 }
 
 fn run(name: &str, script: &str) -> Result<()> {

@@ -20,7 +20,8 @@ use crate::observed::Limits;
 use crate::spec::LaunchSpec;
 
 /// Memory that QEMU needs besides the guest's: translated code, devices, queues, and the guard. The measured value is
-/// 90 MiB. The reserve is large, because a guest must never be killed for a tight limit.
+/// 90 MiB, and an emulated guest with a disk may take 80 more. The reserve is large, because a guest must never be
+/// killed for a tight limit.
 const OVERHEAD_MIB: u64 = 256;
 /// Divisor for the page tables of a guest's memory: 8 bytes for each page of 4 KiB, in QEMU's tables and again in those
 /// of KVM.

@@ -125,7 +125,7 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
         Accelerator::Tcg | Accelerator::Fake => {
             // The buffer for translated code has 1 GiB by default. The boot of a distribution fills 80 MiB, and a small
             // system stays below 32.
-            option("accel", format!("tcg,tb-size={}", if spec.boot.base().is_some() { 128 } else { 32 }));
+            option("accel", format!("tcg,tb-size={}", if spec.boot.base().is_some() { 96 } else { 32 }));
             option("cpu", EMULATED_CPU.into());
         }
     }

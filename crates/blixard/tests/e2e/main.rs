@@ -37,8 +37,8 @@ mod network_settings;
 mod notifications;
 mod observability;
 mod openmetrics;
-mod outside_services;
 mod outage;
+mod outside_services;
 mod partition;
 mod port_mapping;
 #[path = "../program/mod.rs"]

@@ -1,16 +1,9 @@
-# Uses a Debian guest on node 2 through node 1. PROGRAM is the path of blixard.
-blixard() { "$PROGRAM" "$@"; }
-step() { echo "access: $*"; }
-same() { [ "$1" = "$2" ] || { echo "expected \"$2\", got \"$1\"" >&2; exit 1; }; }
-exit_code() { "$@" >&2 && echo 0 || echo $?; }
-# Repeats a command until it succeeds, for at most five minutes.
-eventually() {
-    deadline=$(($(date +%s) + 300))
-    until "$@"; do
-        [ "$(date +%s)" -lt "$deadline" ] || { echo "timeout: $*" >&2; blixard vm status debian >&2; exit 1; }
-        sleep 1
-    done
-}
+# Uses a Debian guest on node 2 through node 1.
+export BLIXARD_CLUSTER_COPIES=1
+start_node --id 1 --bind 127.0.0.1:7001 --data-dir node-1
+start_node --id 2 --bind 127.0.0.1:7002 --data-dir node-2 --peers 127.0.0.1:7001
+blixard image import --addr node-2/node-2-registry.json --name debian "$IMAGE"
+export BLIXARD_NODE_ADDR="$PWD/node-1/node-1-registry.json"
 
 step "run gives a command in a new guest, whose user data has files and an error"
 ssh-keygen -q -t ed25519 -N '' -f own
@@ -45,10 +38,9 @@ blixard vm ssh nobody@debian true 2>&1 | grep 'next: .*--identity'
 same "$(blixard vm ssh -n -i own debian@debian id -un)" debian
 
 step "forward delivers everything to a reader that pauses"
-port=$((20000 + $$ % 10000))
+port=8080
 "$PROGRAM" vm forward debian $port:80 2>forward.log &
 forward=$!
-trap 'kill $forward' EXIT
 eventually grep 'every user and guest' forward.log
 blixard vm exec debian 'truncate -s 32M /srv/zeros; systemd-run -q python3 -m http.server -d /srv 80'
 download() { bash -c "exec 3<>/dev/tcp/127.0.0.1/$port; printf 'GET /$1 HTTP/1.0\r\n\r\n' >&3; sleep $2; cat <&3"; }
@@ -56,7 +48,6 @@ is_served() { download '' 0 2>/dev/null | grep -q zeros; }
 eventually is_served
 # A node cuts other readers that pause for 30 s.
 same "$(download zeros 55 | tr -dc '\0' | wc -c)" 33554432
-trap - EXIT
 kill $forward
 
 step "cp copies folders in both directions"
