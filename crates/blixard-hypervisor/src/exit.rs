@@ -38,6 +38,9 @@ impl ExitRecord {
             let previous = previous.filter(|previous| (previous.epoch, previous.run) == (self.epoch, self.run));
             self.quick_resets = previous.map_or(0, |previous| previous.quick_resets).saturating_add(1);
         }
+
+        // Some images of Ubuntu first try to boot without their initramfs, and fall back to it by a panic and a reset.
+        let failure = failure.filter(|_| self.quick_resets != 1);
         let (resets, seconds) = (self.quick_resets, QUICK_RESET_MS / 1000);
         let reset_loop = || format!("the guest reset {resets} times in a row, each within {seconds} s of its start");
         self.failure = failure.or_else(|| (resets >= QUICK_RESETS_MAX).then(reset_loop));

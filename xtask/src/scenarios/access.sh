@@ -97,9 +97,9 @@ else
 fi
 
 step "the disk grows at once, and the memory shrinks with a restart"
-blixard vm set debian --disk 3G --memory 768M | grep 'cannot shrink'
+blixard vm set debian --disk 12G --memory 768M | grep 'cannot shrink'
 blixard vm status debian | grep '^until restart .* 1[.][23].* GiB'
-has_grown() { [ "$(blixard vm exec debian -- blockdev --getsize64 /dev/vda)" = 3221225472 ]; }
+has_grown() { [ "$(blixard vm exec debian -- blockdev --getsize64 /dev/vda)" = 12884901888 ]; }
 eventually has_grown
 blixard vm rename debian shop
 blixard vm restart shop --timeout 2m

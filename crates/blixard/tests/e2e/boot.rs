@@ -105,13 +105,13 @@ fn only_repeated_resets_and_panics_are_failures() {
     cluster.boot_code("panics", PANIC);
     assert_eq!(cluster.wait_for_phase("panics", "failed")["reason"], "the guest's kernel panicked");
 
-    // A kernel that is booted directly resets after a panic. This one finds no root file system.
+    // A kernel that is booted directly resets after a panic. This one finds no root file system, twice.
     let import = ["image", "import", "--name", "bare", "--kernel", &guest_file("vmlinuz"), "--cmdline", "quiet"];
     cluster.run(1, &import).ends_with(0);
     cluster.run_line("vm create bare --image bare --restart never --no-wait").ends_with(0);
     let failed = cluster.wait_for_phase("bare", "failed");
     assert!(failed["reason"].as_str().unwrap().contains("panicked: VFS: Unable to mount root fs"), "{failed}");
-    assert_eq!(cluster.vm_log(1, "bare").matches("Kernel panic").count(), 1);
+    assert_eq!(cluster.vm_log(1, "bare").matches("Kernel panic").count(), 2);
 }
 
 #[test]

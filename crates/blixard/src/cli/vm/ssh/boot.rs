@@ -19,8 +19,11 @@ use crate::failure::{Exit, Failure};
 const SSH_PORT: u16 = 22;
 /// Port on which no guest listens. Its refusal shows that the guest's network is up.
 pub(in crate::cli::vm) const CLOSED_PORT: u16 = 9;
-/// Time between two attempts while a guest boots.
+/// Time between two attempts while a guest boots. It grows to a part of the time waited so far, up to a limit, so that
+/// a slow boot does not compete with the attempts.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(100);
+const ATTEMPT_EVERY_PART: u32 = 50;
+const ATTEMPT_EVERY_MAX: Duration = Duration::from_secs(1);
 /// Time between two probes of a guest without a network, and the most open ones.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
 const PROBES_MAX: usize = 4;
@@ -94,9 +97,10 @@ async fn attempt_until_greeted(
     name: &VmName,
     missed: &Notify,
 ) -> anyhow::Result<Result<Greeted, String>> {
-    let mut failing_since = None;
+    let (begun, mut failing_since) = (Instant::now(), None);
     loop {
-        let next_attempt = Instant::now() + ATTEMPT_EVERY;
+        let next_attempt =
+            Instant::now() + (begun.elapsed() / ATTEMPT_EVERY_PART).clamp(ATTEMPT_EVERY, ATTEMPT_EVERY_MAX);
         match timeout(GREETING_MAX, attempt(client, name)).await {
             Ok(Ok(Some(greeted))) => return Ok(Ok(greeted)),
             Ok(Ok(None)) | Err(_) => failing_since = None,
@@ -105,6 +109,8 @@ async fn attempt_until_greeted(
                 let vm = client.vm(name).await?;
                 match VmPhase::from_word(&vm.phase) {
                     Some(VmPhase::Pending | VmPhase::Preparing) => failing_since = None,
+                    // The node starts the guest again by itself.
+                    Some(VmPhase::Failed) if vm.retrying => failing_since = None,
                     Some(VmPhase::Running) => {
                         let is_lasting = failing_since.get_or_insert_with(Instant::now).elapsed() > REPORT_DELAY_MAX;
                         // A fault that names a restart lasts until then.
