@@ -37,7 +37,7 @@ for user in root debian; do
     eventually test -s started
     kill -INT $!
     wait $! && code=0 || code=$?
-    same "$code $(blixard vm exec debian 'grep -ls "^sleep.777" /proc/[0-9]*/cmdline | wc -l')" "130 0"
+    same "$code $(blixard vm exec debian 'grep -als "^sleep.777" /proc/[0-9]*/cmdline | wc -l')" "130 0"
 done
 
 step "a refused login names its next step"

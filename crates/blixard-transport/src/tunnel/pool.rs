@@ -16,10 +16,11 @@ pub(super) const TUNNEL_CONNECTIONS_MAX: usize = 16;
 
 /// A connection that is open, or being dialled.
 type Slot = OnceCell<Connection>;
+type Slots = Vec<Weak<Slot>>;
 
 /// Connections that carry tunnels, by peer. Each closes with its last tunnel.
 #[derive(Debug, Default)]
-pub(crate) struct Pool(Mutex<HashMap<(EndpointId, Protocol), Vec<Weak<Slot>>>>);
+pub(crate) struct Pool(Mutex<HashMap<(EndpointId, Protocol), Slots>>);
 
 /// Use of a connection by one tunnel.
 #[derive(Debug, Clone)]

@@ -126,7 +126,7 @@ fn the_exit_codes_are_documented() {
     let text = help(&[]);
     let codes = text.split("Exit codes:\n").nth(1).unwrap();
     let listed: Vec<u8> = codes.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect();
-    assert_eq!(listed, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130]);
+    assert_eq!(listed, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130, 255]);
     assert!(!text.contains("guard"), "guards are internal");
 }
 
