@@ -16,7 +16,8 @@ const SCRIPT: &str = include_str!("access.sh");
 /// Runs the test.
 pub fn run() -> Result<()> {
     setup::install_missing(&[setup::BOOT, &[setup::Tool::Ssh]].concat())?;
-    let (binary, image, started) = (cluster::blixard(Profile::Dev)?, guest::cloud::image(guest::cloud::RELEASE)?.disk, Instant::now());
+    let (binary, image, started) =
+        (cluster::blixard(Profile::Dev)?, guest::cloud::image(guest::cloud::RELEASE, &[])?.disk, Instant::now());
     let mut cluster = start_cluster(&binary, &image, &Interrupt::listen()?)?;
     let blixard = cluster.command_to(1, &[]);
     let mut shell = Command::new("sh");

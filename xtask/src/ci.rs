@@ -5,7 +5,8 @@
 
 use crate::suite::{self, Timed};
 use crate::{
-    access, demo, dist, fuzz, guest, lint, package_cache, process, schema, setup, sim, tidy, upgrade, workspace_root,
+    access, demo, dist, fuzz, guest, lint, package_cache, process, schema, service, setup, sim, tidy, upgrade,
+    workspace_root,
 };
 use anyhow::{Context, Result, bail};
 use std::process::Command;
@@ -139,6 +140,12 @@ const STAGES: &[&[Step]] = &[
         // A release build takes minutes, and these checks would give the same result.
         run: |_, _| dist::run(true),
         advice: "run `cargo xtask dist --dev`; it prints the result of each check",
+        depth: Depth::Deep,
+    }],
+    &[Step {
+        name: "service",
+        run: |_, _| service::run(service::RELEASE),
+        advice: "run `cargo xtask service`; it shows the check that fails, and the status of the unit",
         depth: Depth::Deep,
     }],
     &[Step {

@@ -24,6 +24,7 @@ pub mod lint;
 mod package_cache;
 pub mod process;
 pub mod schema;
+pub mod service;
 pub mod setup;
 pub mod sim;
 mod suite;

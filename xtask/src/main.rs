@@ -7,7 +7,8 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    access, bench, ci, demo, dist, fuzz, grafana, guest, lint, schema, setup, sim, tidy, upgrade, workspace_root,
+    access, bench, ci, demo, dist, fuzz, grafana, guest, lint, schema, service, setup, sim, tidy, upgrade,
+    workspace_root,
 };
 
 #[derive(Parser)]
@@ -82,6 +83,12 @@ enum Task {
     Upgrade,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
     Access,
+    /// Test the package under systemd in a Debian guest: installation, upgrade, reboot, removal and purge. Needs root.
+    Service {
+        /// Debian release of the guest.
+        #[arg(long, default_value = service::RELEASE, value_parser = ["bookworm", "trixie"])]
+        release: String,
+    },
     /// Install the tools that the other tasks need (QEMU and a few more). Prints each command before it runs.
     Setup,
     /// Run all checks that a change must pass: format, tidy, clippy, the guest, all tests and the demo. Installs
@@ -113,6 +120,7 @@ fn main() -> ExitCode {
         Task::Schema => schema::run(),
         Task::Grafana => grafana::run(),
         Task::Access => access::run(),
+        Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat()),

@@ -3,7 +3,7 @@
 use crate::{guest, process, setup, workspace_root};
 use anyhow::{Context, Result};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use toml::Table;
 
@@ -14,25 +14,36 @@ const RELEASE: (&str, &str) = ("0.1.0", "54c693ec2a43c28ad36c2344995e30dfa223576
 pub fn run() -> Result<()> {
     setup::install_missing(setup::BOOT)?;
     guest::run(false, false)?;
-    let program = build_release().with_context(|| format!("build release {}", RELEASE.0))?;
+    let program = build_release(RELEASE)?.program;
     let mut cargo = process::cargo();
     cargo.args(["test", "--locked", "--workspace", "--test", "e2e", "upgrade::", "--", "--nocapture"]);
     process::check(cargo.env("BLIXARD_E2E_RELEASE", program).current_dir(workspace_root()))
 }
 
-/// Builds the program of the release unless an earlier run has, and returns its path.
-fn build_release() -> Result<PathBuf> {
-    let (root, (version, commit)) = (workspace_root(), RELEASE);
-    let folder = root.join("target/releases").join(version);
-    let program = folder.join("target/debug/blixard");
-    if program.is_file() {
-        return Ok(program);
+/// Files of an earlier release.
+pub(crate) struct Release {
+    /// Root of its source tree.
+    pub(crate) source: PathBuf,
+    pub(crate) program: PathBuf,
+}
+
+/// Builds the program of the release with this version and commit, unless an earlier run has.
+pub(crate) fn build_release((version, commit): (&str, &str)) -> Result<Release> {
+    let source = workspace_root().join("target/releases").join(version);
+    let program = source.join("target/debug/blixard");
+    if !program.is_file() {
+        build_commit(commit, &source).with_context(|| format!("build release {version}"))?;
     }
-    fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    Ok(Release { source, program })
+}
+
+fn build_commit(commit: &str, folder: &Path) -> Result<()> {
+    let root = workspace_root();
+    fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let archive = folder.join("source.tar");
     process::output(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(&root))
         .context("read its commit; a shallow clone needs `git fetch --unshallow` first")?;
-    process::output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
+    process::output(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder))?;
 
     // With today's profiles, build folder and selection of crates, cargo reuses most compiled external packages.
     let today: Table = fs::read_to_string(root.join("Cargo.toml"))?.parse()?;
@@ -43,6 +54,5 @@ fn build_release() -> Result<PathBuf> {
     cargo.args(["test", "--no-run", "--locked", "--workspace", "--test", "cli", "--target-dir", "target"]);
     cargo.env("CARGO_BUILD_BUILD_DIR", root.join("target")).env("CARGO_INCREMENTAL", "0");
     // A release cannot be corrected, so it is not linted.
-    process::check(cargo.env_remove("RUSTC_WORKSPACE_WRAPPER").current_dir(&folder))?;
-    Ok(program)
+    process::check(cargo.env_remove("RUSTC_WORKSPACE_WRAPPER").current_dir(folder))
 }

@@ -1,12 +1,11 @@
-//! `cargo xtask dist`: builds a package for Debian and its relatives, and runs every check of it that this machine
-//! supports.
+//! `cargo xtask dist`: builds a package for Debian and its relatives, and runs the checks that need no running
+//! systemd. `cargo xtask service` has the others.
 //!
 //! `dpkg-deb` builds it, like the distribution's own packages, so no other packaging tool is needed. `package.rs` and
 //! `packaging/` define the content.
 
 mod check;
-mod live;
-mod package;
+pub(crate) mod package;
 
 use crate::cluster::{self, Profile};
 use crate::{setup, workspace_root};
@@ -18,6 +17,8 @@ use std::path::PathBuf;
 /// which saves minutes.
 const SMALL: [&str; 2] = ["-Zxz", "-z6"];
 const QUICK: [&str; 2] = ["-Zgzip", "-z1"];
+/// An emulated guest would take long to unpack even those.
+pub(crate) const UNCOMPRESSED: [&str; 2] = ["-Znone", "-z0"];
 
 /// Builds the package in `target/dist` and checks it. With `is_dev` it contains the build that tests use, which saves
 /// minutes of build time.
@@ -25,14 +26,13 @@ pub fn run(is_dev: bool) -> Result<()> {
     setup::install_missing(setup::PACKAGE)?;
     let binary = cluster::blixard(if is_dev { Profile::Dev } else { Profile::Packaged })?;
     let dir = folder()?;
-    let package = package::build(&binary, &dir, if is_dev { QUICK } else { SMALL })?;
+    let package = package::build(&workspace_root(), &binary, &dir, if is_dev { QUICK } else { SMALL })?;
     println!("dist: {} ({} KiB)", package.display(), fs::metadata(&package)?.len() >> 10);
     check::contents(&package)?;
     check::scripts(&workspace_root().join("packaging/deb"))?;
     check::lifecycle(&package, &dir.join("scratch"))?;
     check::unit(&workspace_root().join("packaging/blixard.service"), &binary, &dir)?;
-    check::lint(&package)?;
-    live::install_and_test(&package)
+    check::lint(&package)
 }
 
 /// Creates an empty folder for the package.

@@ -27,13 +27,14 @@ const COMPLETIONS: &[(&str, &str)] = &[
 /// Configuration file that the user edits and that upgrades keep.
 pub(super) const CONFIGURATION: &str = "etc/blixard/blixard.toml";
 
-/// Builds the package of a program in `dir`, with these compression options of `dpkg-deb`, and returns its path.
-pub(super) fn build(binary: &Path, dir: &Path, packing: [&str; 2]) -> Result<PathBuf> {
-    let version = version()?;
+/// Builds the package of a program and its source tree in `dir`, with these compression options of `dpkg-deb`, and
+/// returns its path.
+pub(crate) fn build(source: &Path, binary: &Path, dir: &Path, packing: [&str; 2]) -> Result<PathBuf> {
+    let version = version(source)?;
     let tree = Tree { root: dir.join("tree") };
     let commit_time = commit_time()?;
-    write_files(&tree, binary, &version, &commit_time)?;
-    write_control(&tree, &version)?;
+    write_files(&tree, source, binary, &version, &commit_time)?;
+    write_control(&tree, source, &version)?;
     let package = dir.join(format!("blixard_{version}_{ARCHITECTURE}.deb"));
     let mut command = Command::new("dpkg-deb");
     // The same content at the same commit gives an identical package on every machine.
@@ -47,8 +48,8 @@ pub(super) fn build(binary: &Path, dir: &Path, packing: [&str; 2]) -> Result<Pat
     Ok(package)
 }
 
-fn version() -> Result<String> {
-    let manifest: toml::Table = fs::read_to_string(workspace_root().join("Cargo.toml"))?.parse()?;
+fn version(source: &Path) -> Result<String> {
+    let manifest: toml::Table = fs::read_to_string(source.join("Cargo.toml"))?.parse()?;
     let version = manifest.get("workspace").and_then(|it| it.get("package")).and_then(|it| it.get("version"));
     Ok(version.and_then(toml::Value::as_str).context("Cargo.toml has no version")?.to_owned())
 }
@@ -95,9 +96,8 @@ impl Tree {
     }
 }
 
-fn write_files(tree: &Tree, binary: &Path, version: &str, commit_time: &str) -> Result<()> {
-    let project = workspace_root();
-    let read = |path: &str| fs::read(project.join(path)).with_context(|| format!("read {path}"));
+fn write_files(tree: &Tree, source: &Path, binary: &Path, version: &str, commit_time: &str) -> Result<()> {
+    let read = |path: &str| fs::read(source.join(path)).with_context(|| format!("read {path}"));
     tree.put("usr/bin/blixard", fs::read(binary)?, 0o755)?;
     let program = tree.root.join("usr/bin/blixard");
     // Debug symbols are most of the file, and are not needed on a host.
@@ -120,7 +120,7 @@ fn write_files(tree: &Tree, binary: &Path, version: &str, commit_time: &str) -> 
     let copyright = String::from_utf8(licences[1].clone())?.replace("@MIT@", &indented(&licences[0])?);
     tree.put("usr/share/doc/blixard/copyright", copyright, 0o644)?;
     tree.put("usr/share/doc/blixard/README.md", read("README.md")?, 0o644)?;
-    for page in fs::read_dir(project.join("docs"))? {
+    for page in fs::read_dir(source.join("docs"))? {
         let page = page?.path();
         if let Some(name) = page.file_name().and_then(|name| name.to_str()).filter(|name| name.ends_with(".md")) {
             tree.put(&format!("usr/share/doc/blixard/docs/{name}"), fs::read(&page)?, 0o644)?;
@@ -142,7 +142,7 @@ fn indented(text: &[u8]) -> Result<String> {
 }
 
 /// Writes the control files: description, dependencies, scripts, and checksums of all files.
-fn write_control(tree: &Tree, version: &str) -> Result<()> {
+fn write_control(tree: &Tree, source: &Path, version: &str) -> Result<()> {
     let mut sums = String::new();
     let mut bytes = 0;
     for path in files(&tree.root)? {
@@ -163,7 +163,7 @@ fn write_control(tree: &Tree, version: &str) -> Result<()> {
     tree.put("DEBIAN/md5sums", sums, 0o644)?;
     tree.put("DEBIAN/conffiles", format!("/{CONFIGURATION}\n"), 0o644)?;
     for script in ["postinst", "prerm", "postrm"] {
-        tree.put(&format!("DEBIAN/{script}"), fs::read(workspace_root().join("packaging/deb").join(script))?, 0o755)?;
+        tree.put(&format!("DEBIAN/{script}"), fs::read(source.join("packaging/deb").join(script))?, 0o755)?;
     }
     Ok(())
 }

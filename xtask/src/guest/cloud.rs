@@ -15,15 +15,15 @@ const RECORD: &str = "recipe.sh";
 
 /// Files of a built image.
 pub(crate) struct CloudImage {
-    /// Disk that boots by BIOS and by UEFI. It has no guest agent.
+    /// Disk that boots by BIOS, and from Debian 13 on by UEFI. It has no guest agent.
     pub(crate) disk: PathBuf,
     /// Package archive with `qemu-guest-agent` and `hello`. The image looks for it at `http://deb.debian.org/debian`.
     pub(crate) mirror: PathBuf,
 }
 
-/// Returns the image of a release. Builds it unless an earlier run has, with the same recipe.
-pub(crate) fn image(release: &str) -> Result<CloudImage> {
-    let folder = folder().join(format!("debian-{release}"));
+/// Returns the image of a release with further packages. Builds it unless an earlier run has, with the same recipe.
+pub(crate) fn image(release: &str, packages: &[&str]) -> Result<CloudImage> {
+    let folder = folder().join([&["debian", release], packages].concat().join("-"));
     let image = CloudImage { disk: folder.join("disk.qcow2"), mirror: folder.join("mirror") };
     if fs::read_to_string(folder.join(RECORD)).is_ok_and(|recipe| recipe == SCRIPT) {
         return Ok(image);
@@ -36,7 +36,8 @@ pub(crate) fn image(release: &str) -> Result<CloudImage> {
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
 
-    process::output(Command::new("unshare").args(["--mount", "sh", "-euc", SCRIPT, "sh", release]).arg(&folder))?;
+    let mut build = Command::new("unshare");
+    process::output(build.args(["--mount", "sh", "-euc", SCRIPT, "sh", release]).arg(&folder).args(packages))?;
     fs::write(folder.join(RECORD), SCRIPT).context("record the recipe")?;
     Ok(image)
 }

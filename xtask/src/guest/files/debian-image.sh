@@ -1,8 +1,10 @@
 # Builds a cloud image of Debian as Debian's cloud team does: the same partitions, boot loader and first-boot services.
-# Arguments: the release, and an empty folder. The folder gets disk.qcow2, and in mirror/ a small package archive.
+# Arguments: the release, an empty folder, and any further packages. The folder gets disk.qcow2, and in mirror/ a small
+# package archive.
 # Runs as root, in a mount namespace of its own.
 release=$1
 cd "$2"
+shift 2
 
 # Those of the `genericcloud` image, without manuals and tools for people. AppArmor is left out because its profiles take
 # a minute to load without KVM.
@@ -10,6 +12,7 @@ packages=linux-image-cloud-amd64,initramfs-tools,zstd,grub-cloud-amd64,init,udev
 packages=$packages,cloud-init,cloud-guest-utils,cloud-initramfs-growroot,e2fsprogs,dosfstools,openssh-server
 packages=$packages,netplan.io,systemd-resolved,libnss-resolve,libnss-myhostname,systemd-timesyncd,iproute2,netbase
 packages=$packages,ca-certificates,apt-utils,unattended-upgrades
+for further in "$@"; do packages=$packages,$further; done
 # The archive has these packages, and those of their dependencies that the image lacks.
 offered='qemu-guest-agent hello'
 
@@ -88,17 +91,21 @@ mount -t proc proc mounted/proc
 mount -t sysfs -o ro sysfs mounted/sys
 
 chroot mounted grub-install --target=i386-pc "$loop"
-# The files of the EFI partition are collected in a folder, because the host may be unable to mount FAT.
-chroot mounted grub-install --target=x86_64-efi --efi-directory=/boot/efi --force \
-    --no-nvram --uefi-secure-boot --force-extra-removable
+mformat -C -i efi.raw -T $efi_sectors ::
+# The files of the EFI partition are collected in a folder, because the host may be unable to mount FAT. The GRUB of
+# Debian 12 refuses that, so this release boots only by BIOS.
+if [ "$release" != bookworm ]; then
+    chroot mounted grub-install --target=x86_64-efi --efi-directory=/boot/efi --force \
+        --no-nvram --uefi-secure-boot --force-extra-removable
+    mcopy -s -i efi.raw mounted/boot/efi/EFI ::
+    rm -r mounted/boot/efi/EFI
+fi
 chroot mounted update-grub
 touch mounted/etc/grub.d/enable_cloud
-grep -q 'terminal_output gfxterm serial' mounted/boot/grub/grub.cfg
+# The graphical terminal came with Debian 13.
+[ "$release" = bookworm ] || grep -q 'terminal_output gfxterm serial' mounted/boot/grub/grub.cfg
 grep -q "root=PARTUUID=$root_id" mounted/boot/grub/grub.cfg
 
-mformat -C -i efi.raw -T $efi_sectors ::
-mcopy -s -i efi.raw mounted/boot/efi/EFI ::
-rm -r mounted/boot/efi/EFI
 umount --recursive mounted
 umount /dev devices
 dd if=efi.raw of=disk.raw bs=512 seek=$efi_start conv=notrunc,sparse status=none

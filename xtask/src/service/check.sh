@@ -1,0 +1,249 @@
+# Runs as root in a Debian guest, once at each boot. Its folder has new.deb, the last release as old.deb, and guest.raw,
+# a disk that writes GUEST-RUNS to its serial port.
+
+data=/var/lib/blixard
+settings=/etc/blixard/blixard.toml
+group=/sys/fs/cgroup/system.slice/blixard.service
+# An address that the host has only while the check adds it to the loopback device.
+address=10.77.0.1
+# Emulation on a busy machine is slow.
+wait_seconds_max=600
+
+step() {
+    echo "service: $*"
+}
+
+fail() {
+    echo "service: FAILED: $*"
+    systemctl --no-pager --full --lines=40 status blixard || true
+    exit 1
+}
+
+must() {
+    "$@" || fail "$*"
+}
+
+must_not() {
+    if "$@"; then fail "not expected: $*"; fi
+}
+
+eventually() {
+    deadline=$(($(date +%s) + wait_seconds_max))
+    until "$@" >last 2>&1; do
+        [ "$(date +%s)" -lt "$deadline" ] || fail "timed out: $*: $(cat last)"
+        sleep 1
+    done
+}
+
+# Runs a command that must succeed, and keeps its output for `said`.
+run() {
+    "$@" >output 2>&1 || fail "$*: $(cat output)"
+}
+
+said() {
+    grep -q -- "$1" output || fail "no '$1' in: $(cat output)"
+}
+
+unit() {
+    systemctl show --value --property "$1" blixard
+}
+
+unit_is() {
+    found="$(unit UnitFileState) $(unit ActiveState)"
+    echo "the unit is $found"
+    [ "$found" = "$*" ]
+}
+
+install_package() {
+    run dpkg --force-confold --force-unsafe-io --install "$1"
+}
+
+# Prints a field of a command's JSON output. The first argument is a Python expression about `it`.
+field() {
+    expression=$1
+    shift
+    blixard "$@" -o json | python3 -S -c "import json, sys; it = json.load(sys.stdin); print($expression)"
+}
+
+limits_finding() {
+    field "[(f['severity'], f['advice']) for f in it[0]['findings'] if f['about'] == 'limits']" doctor >output
+}
+
+hypervisors() {
+    grep --files-with-matches --no-messages '^qemu-system' /proc/[0-9]*/comm | cut -d/ -f3
+}
+
+no_hypervisor_runs() {
+    [ -z "$(hypervisors)" ]
+}
+
+guest_has_booted() {
+    blixard vm logs "$1" | grep -q GUEST-RUNS
+}
+
+create_guest() {
+    run blixard vm create "$1" --image guest --memory 64M
+    eventually guest_has_booted "$1"
+}
+
+# Asks the kernel about the only guest: its 64 MiB and one processor, each with the reserve for QEMU.
+guest_has_limits() {
+    own=/sys/fs/cgroup$(cut -d: -f3 "/proc/$(hypervisors)/cgroup")
+    [ "$(cat "$own/memory.max") $(cat "$own/cpu.max")" = "$((320 << 20)) 200000 100000" ]
+}
+
+guest_is_unharmed() {
+    must [ "$(hypervisors)" = "$hypervisor" ]
+    must guest_has_limits
+}
+
+runs_other_process_than() {
+    [ "$(unit ActiveState)" = active ] && [ "$(unit MainPID)" != "$1" ]
+}
+
+has_restarted() {
+    [ "$(unit NRestarts)" -ge "$1" ]
+}
+
+deny_actions() {
+    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
+    chmod +x /usr/sbin/policy-rc.d
+}
+
+upgrade_from_the_last_release() {
+    step "upgrade from the last release, with a running guest"
+    install_package old.deb
+    echo "bind = \"$address:7001\"" >>$settings
+    must systemctl --quiet enable --now blixard
+    run blixard image import --name guest guest.raw
+    create_guest old
+    hypervisor=$(hypervisors) node=$(unit MainPID)
+    had_limits=$(guest_has_limits 2>/dev/null && echo yes || echo no)
+
+    install_package new.deb
+    eventually unit_is enabled active
+    must runs_other_process_than "$node"
+    must [ "$(hypervisors)" = "$hypervisor" ]
+    [ "$had_limits" = no ] || must guest_has_limits
+    limits_finding
+    said "'ok'"
+
+    step "a new guest has limits"
+    run blixard vm delete old --yes
+    eventually no_hypervisor_runs
+    create_guest web
+    hypervisor=$(hypervisors)
+    must guest_has_limits
+    must grep -qx "$(unit MainPID)" $group/node/cgroup.procs
+}
+
+restart_the_node() {
+    step "restart and crash: the guest keeps running, with its limits"
+    must systemctl restart blixard
+    guest_is_unharmed
+    node=$(unit MainPID)
+    kill -KILL "$node"
+    eventually runs_other_process_than "$node"
+    guest_is_unharmed
+    must systemctl daemon-reload
+    guest_is_unharmed
+
+    step "policy-rc.d forbids the restart of an upgrade"
+    node=$(unit MainPID)
+    deny_actions
+    install_package new.deb
+    rm /usr/sbin/policy-rc.d
+    must [ "$(unit MainPID)" = "$node" ]
+}
+
+reinstall() {
+    step "remove and reinstall: the service runs again"
+    run dpkg --remove blixard
+    said 'guests still run'
+    must [ "$(unit ActiveState)" = inactive ]
+    install_package new.deb
+    eventually unit_is enabled active
+    guest_is_unharmed
+}
+
+start_before_the_address() {
+    step "the address comes late: more than ten starts, with growing waits"
+    eventually has_restarted 11
+    run journalctl --boot --unit blixard
+    for wait in 250ms 1s 4s 15s; do said "trying again in $wait"; done
+    ip address add $address/32 dev lo
+    eventually runs_other_process_than 0
+
+    step "the guest runs again, with its limits"
+    eventually guest_has_limits
+    run blixard vm delete web --yes
+    eventually no_hypervisor_runs
+}
+
+keep_the_choice_of_the_admin() {
+    step "doctor names the missing setting of a unit"
+    mkdir /etc/systemd/system/blixard.service.d
+    printf '[Service]\nDelegate=no\n' >/etc/systemd/system/blixard.service.d/check.conf
+    must systemctl daemon-reload
+    must systemctl restart blixard
+    limits_finding
+    said 'set Delegate=yes'
+    rm -r /etc/systemd/system/blixard.service.d
+
+    step "a disabled service stays disabled, and an upgrade restarts it only if it runs"
+    must systemctl --quiet disable blixard
+    node=$(unit MainPID)
+    install_package new.deb
+    eventually unit_is disabled active
+    must runs_other_process_than "$node"
+    run dpkg --remove blixard
+    install_package new.deb
+    said 'the service is disabled'
+    eventually unit_is disabled inactive
+}
+
+purge() {
+    step "policy-rc.d forbids the stop: the purge keeps the data of the running node"
+    must systemctl --quiet enable --now blixard
+    deny_actions
+    run dpkg --purge blixard
+    rm /usr/sbin/policy-rc.d
+    said 'a node still runs'
+    must [ -e $data/node.key ]
+    must systemctl stop blixard
+
+    step "a first installation starts nothing"
+    install_package new.deb
+    said 'systemctl enable --now blixard'
+    eventually unit_is disabled inactive
+
+    step "purge, with the data directory as a mount point"
+    echo "bind = \"$address:7001\"" >>$settings
+    must systemctl --quiet enable --now blixard
+    run dpkg --purge blixard
+    said "the mount point $data is kept"
+    must [ "$(ls -A $data)" = lost+found ]
+    must [ -z "$(find /etc /run/ /var/lib/systemd -xdev -name 'blixard*' ! -path '/run/systemd/*')" ]
+    must_not dpkg-query --status blixard 2>/dev/null
+}
+
+if [ ! -e rebooted ]; then
+    step "$(systemctl --version | head -n 1)"
+    must mountpoint --quiet $data
+    ip address add $address/32 dev lo
+
+    upgrade_from_the_last_release
+    restart_the_node
+    reinstall
+
+    step "reboot"
+    touch rebooted
+    systemctl --no-block reboot
+else
+    start_before_the_address
+    keep_the_choice_of_the_admin
+    purge
+
+    step "passed"
+    systemctl --no-block poweroff
+fi

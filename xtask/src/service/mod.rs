@@ -1,0 +1,115 @@
+//! `cargo xtask service`: tests the package under a real systemd, in a Debian guest without a network.
+//!
+//! `install.sh` puts the packages on the guest's disk. There `check.sh` does what an admin would, across a reboot.
+
+use crate::cluster::{self, Profile};
+use crate::interrupt::Interrupt;
+use crate::process::{self, KillOnDrop};
+use crate::{dist, guest, setup, upgrade, workspace_root};
+use anyhow::{Context, Result, ensure};
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Debian release of the deep check. Its systemd 252 lacks `DelegateSubgroup=` and `RestartSteps=`.
+pub const RELEASE: &str = "bookworm";
+/// Version and commit of the release whose package is upgraded.
+const LAST_RELEASE: (&str, &str) = ("0.2.0", "736f4b23a14b5f1105ea9b21e4a0240a428de9d7");
+/// Dependencies of the package. The guest cannot download them.
+const DEPENDENCIES: &[&str] = &["qemu-system-x86", "qemu-utils"];
+const INSTALL: &str = include_str!("install.sh");
+const CHECK: &str = include_str!("check.sh");
+/// Last line of a check that has passed.
+const PASSED: &str = "service: passed";
+/// Longest time without output of the check. It is above the check's own time limits, which give better messages.
+const SILENCE_MAX: Duration = Duration::from_secs(20 * 60);
+const POLL: Duration = Duration::from_secs(1);
+
+/// Runs the test in a guest of this Debian release.
+pub fn run(release: &str) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "preparing the guest's disk needs root");
+    setup::install_missing(&[setup::BOOT, setup::PACKAGE, setup::CLOUD_IMAGE].concat())?;
+    let image = guest::cloud::image(release, DEPENDENCIES)?;
+    let dir = workspace_root().join("target/service");
+    // An earlier run leaves its logs here.
+    let _ = fs::remove_dir_all(&dir);
+
+    write_guest_files(&dir)?;
+    process::output(Command::new("unshare").args(["--mount", "sh", "-euc", INSTALL, "sh"]).arg(&image.disk).arg(&dir))?;
+
+    let started = Instant::now();
+    let passed = run_guest(&dir);
+    for disk in ["root.raw", "data.raw"] {
+        fs::remove_file(dir.join(disk)).with_context(|| format!("delete {disk}"))?;
+    }
+    passed.with_context(|| format!("the guest's console is in {}", dir.join("console.log").display()))?;
+    println!("service: the guest took {} s", started.elapsed().as_secs());
+    Ok(())
+}
+
+/// Fills the subfolder `check`.
+fn write_guest_files(dir: &Path) -> Result<()> {
+    let files = dir.join("check");
+    fs::create_dir_all(&files).with_context(|| format!("create {}", files.display()))?;
+    fs::write(files.join("check.sh"), CHECK)?;
+    fs::write(files.join("guest.raw"), boot_sector_disk())?;
+
+    let old = upgrade::build_release(LAST_RELEASE)?;
+    let new = (workspace_root(), cluster::blixard(Profile::Dev)?);
+    for (name, (source, program)) in [("old.deb", (old.source, old.program)), ("new.deb", new)] {
+        let scratch = tempfile::tempdir_in(dir)?;
+        let package = dist::package::build(&source, &program, scratch.path(), dist::UNCOMPRESSED)?;
+        fs::rename(package, files.join(name))?;
+    }
+    Ok(())
+}
+
+/// Returns a disk whose boot sector writes a line to the serial port and halts. Linux would take minutes to boot under
+/// two emulators.
+fn boot_sector_disk() -> Vec<u8> {
+    // mov dx, 0x3f8
+    let mut disk = vec![0xba, 0xf8, 0x03];
+    for byte in b"GUEST-RUNS\n" {
+        // mov al, byte; out dx, al
+        disk.extend([0xb0, *byte, 0xee]);
+    }
+    // hlt; jmp back
+    disk.extend([0xf4, 0xeb, 0xfd]);
+
+    disk.resize(1 << 20, 0);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    disk
+}
+
+/// Runs the guest until it powers off, and prints the output of the check meanwhile.
+fn run_guest(dir: &Path) -> Result<()> {
+    let interrupt = Interrupt::listen()?;
+    let mut command = Command::new("unshare");
+    // Always emulated: on some hosts that are VMs themselves, KVM opens but runs no guest.
+    command.args(["--net", "qemu-system-x86_64", "-machine", "q35,accel=tcg", "-smp", "2", "-m", "1536"]);
+    command.args(["-nic", "none", "-display", "none", "-serial", "file:console.log", "-serial", "file:check.log"]);
+    for disk in ["root.raw", "data.raw"] {
+        command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe")]);
+    }
+    let mut qemu = KillOnDrop(command.current_dir(dir).stdin(Stdio::null()).spawn().context("start QEMU")?);
+
+    let (mut printed, mut last_output) = (0, Instant::now());
+    loop {
+        let status = qemu.0.try_wait().context("wait for QEMU")?;
+        // QEMU may not have created the file yet.
+        let output = fs::read(dir.join("check.log")).unwrap_or_default();
+        if output.len() > printed {
+            print!("{}", String::from_utf8_lossy(&output[printed..]));
+            (printed, last_output) = (output.len(), Instant::now());
+        }
+
+        if let Some(status) = status {
+            let has_passed = String::from_utf8_lossy(&output).lines().any(|line| line == PASSED);
+            ensure!(has_passed, "the check did not pass, and QEMU ended with {status}");
+            return Ok(());
+        }
+        ensure!(last_output.elapsed() < SILENCE_MAX, "the guest is silent for {} s", SILENCE_MAX.as_secs());
+        interrupt.wait(POLL)?;
+    }
+}
