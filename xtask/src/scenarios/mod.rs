@@ -27,7 +27,7 @@ pub fn access() -> Result<()> {
 fn run(name: &str, script: &str) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this task makes namespaces, which needs root");
     setup::install_missing(setup::SCENARIOS)?;
-    let (program, image) = (cluster::blixard(Profile::Dev)?, cloud::image(cloud::RELEASE)?);
+    let (program, image) = (cluster::blixard(Profile::Dev)?, cloud::image(cloud::RELEASE, &[])?);
     let packages = guest::bootable_packages()?;
     let folder = tempfile::Builder::new().prefix("blixard-").tempdir().context("make a temporary folder")?;
 
