@@ -278,7 +278,7 @@ async fn become_ready(services: &Services, me: &ThisNode, user: &UserState) -> a
     Ok(registry)
 }
 
-/// Gives running guests the limits back that systemd deletes when it starts their node's service. A program calls this
+/// Gives running guests the limits back that were turned off when their node's service stopped. A program calls this
 /// before anything that may wait or fail, such as [`Node::start`].
 pub fn restore_limits(config: &NodeConfig) {
     if let Err(error) = blixard_hypervisor::restore_limits(&config.data_dir.join(VMS_DIR)) {

@@ -56,7 +56,7 @@ fn check_controllers(parent: &Path) -> Result<(), String> {
 /// Makes limits available to the groups below `parent`, or returns the reason why it cannot.
 pub(super) fn enable_controllers(parent: &Path) -> Result<(), String> {
     check_controllers(parent)?;
-    if is_main_process() && own_group().is_ok_and(|(_, own)| own == parent) {
+    if may_enter_subgroup() && own_group().is_ok_and(|(_, own)| own == parent) {
         move_processes_down(parent)
             .map_err(|error| format!("move the node to {}: {error}", parent.join(NODE_GROUP).display()))?;
     }
@@ -177,13 +177,18 @@ fn memory_allowed_below(mount: &Path, group: &Path) -> Option<u64> {
 /// Returns the group that systemd has delegated to this process's service.
 pub(super) fn delegated_parent() -> Result<PathBuf, String> {
     let (mount, own) = own_group()?;
-    // Any other process may share its group with programs that it must not move, as in a container or a CI runner.
-    let whole = Some(own.as_path()).filter(|_| is_main_process());
+    let whole = Some(own.as_path()).filter(|_| may_enter_subgroup());
     let parent = own.parent().filter(|parent| parent.starts_with(&mount));
 
     // A group that was not delegated belongs to the service manager, even if root could write to it.
     let delegated = whole.into_iter().chain(parent).find(|group| is_delegated(group));
     delegated.map(Path::to_owned).ok_or_else(|| "no control group was delegated to this process".to_owned())
+}
+
+/// Returns true when the unit asks this process to move to the subgroup. Only a unit that turns the controllers off after
+/// each stop may ask: systemd cannot start a process in a group whose children have limits.
+fn may_enter_subgroup() -> bool {
+    is_main_process() && std::env::var_os("NODE_ENTERS_SUBGROUP").is_some_and(|value| value == "1")
 }
 
 /// Returns true when systemd has started this very process for a service. Its children inherit the variable.
@@ -202,10 +207,12 @@ pub(super) fn advice() -> &'static str {
          both controllers from its host"
     } else if is_delegated {
         "let the node write to its control group: its unit must not set ProtectControlGroups="
-    } else if is_main_process() {
+    } else if may_enter_subgroup() {
         "set Delegate=yes in the node's unit, and restart it; this needs systemd 251 or newer"
+    } else if is_main_process() {
+        "copy Delegate= and the settings for the subgroup from the package's blixard.service into the node's unit"
     } else {
-        "run the node as the main process of a systemd service with Delegate=yes, as the package's blixard.service does"
+        "run the node as the main process of a systemd service, with the unit blixard.service of the package"
     }
 }
 

@@ -92,8 +92,8 @@ pub fn limits_advice() -> &'static str {
     cgroup::advice()
 }
 
-/// Sets the limits of the running VMs of a [`QemuDriver`](crate::QemuDriver) with this `root` again. systemd turns off
-/// the controllers below a service's group whenever it starts the service, which deletes all limits there.
+/// Sets the limits of the running VMs of a [`QemuDriver`](crate::QemuDriver) with this `root` again. Before systemd
+/// 254, the packaged unit turns off the controllers below its group after each stop, which deletes all limits there.
 ///
 /// # Errors
 /// Returns the reason of the first failure, after it has tried all VMs.
