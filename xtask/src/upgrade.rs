@@ -53,6 +53,7 @@ fn build_commit(commit: &str, folder: &Path) -> Result<()> {
     let mut cargo = process::cargo();
     cargo.args(["test", "--no-run", "--locked", "--workspace", "--test", "cli", "--target-dir", "target"]);
     cargo.env("CARGO_BUILD_BUILD_DIR", root.join("target")).env("CARGO_INCREMENTAL", "0");
-    // A release cannot be corrected, so it is not linted.
-    process::check(cargo.env_remove("RUSTC_WORKSPACE_WRAPPER").current_dir(folder))
+    // A release cannot be corrected, so it is not linted. A wrapper of its own also keeps its crates apart from today's,
+    // which may have the same version.
+    process::check(cargo.env("RUSTC_WORKSPACE_WRAPPER", "env").current_dir(folder))
 }

@@ -44,6 +44,7 @@ use blixard_runtime::clock;
 use blixard_runtime::metrics::{AGENT_LOOP, Metrics};
 pub(crate) use cache::{CachedImage, FreeSpaceError};
 pub(crate) use launch::{boot_mode_of, check as check_launch, login_authority};
+pub(crate) use observe::list_with_halts;
 pub(crate) use verify::{Verification, VerifyState};
 
 /// Maximum time between two rounds. It bounds how long a missed change stays unnoticed.
@@ -139,6 +140,8 @@ pub(crate) struct AgentServices {
 pub(crate) struct LiveVm {
     pub(crate) transfer: Option<TransferStatus>,
     pub(crate) found: Option<ObservedVm>,
+    /// True if its hypervisor runs, but its guest does not execute.
+    pub(crate) is_halted: bool,
 }
 
 impl Agent {
@@ -295,10 +298,10 @@ impl Agent {
 
     /// Returns the facts about a vm and its image that only this node knows.
     pub(crate) async fn live(&self, vm: VmId, image: ImageId) -> LiveVm {
-        let listed = self.blocking(|driver| driver.list()).await;
+        let listed = self.blocking(list_with_halts).await;
         let name = vm.to_string();
-        let found = listed.ok().and_then(|list| list.into_iter().find(|found| found.vm == name));
-        LiveVm { transfer: self.inner.transfers.status(image), found }
+        let (found, halt) = listed.ok().and_then(|list| list.into_iter().find(|(found, _)| found.vm == name)).unzip();
+        LiveVm { transfer: self.inner.transfers.status(image), found, is_halted: halt.flatten().is_some() }
     }
 
     /// Connects to a vm's serial console.

@@ -31,7 +31,8 @@ impl LaunchFailure {
     }
 }
 
-fn list_with_halts(driver: &dyn Driver) -> Result<Vec<(ObservedVm, Option<Halt>)>, ListError> {
+/// Lists the VMs of a driver, each with the reason why its guest does not execute although its hypervisor runs.
+pub(crate) fn list_with_halts(driver: &dyn Driver) -> Result<Vec<(ObservedVm, Option<Halt>)>, ListError> {
     let with_halt = |found: ObservedVm| {
         let halt = matches!(found.state, VmState::Running(_)).then(|| driver.halt(&found.vm)).flatten();
         (found, halt)

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::liveness::{Moment, NodeContacts, Round, RunningVms, Transition};
 use super::view::STATUS_TIMEOUT;
 use super::{Json, Server, peer_client};
+use crate::agent::list_with_halts;
 use blixard_api::Fault;
 use blixard_api::headers::STALE_HEADER;
 use blixard_runtime::{clock, tasks};
@@ -144,10 +145,11 @@ impl Server {
             return running;
         }
 
-        let listed = tasks::blocking(move || driver.list()).await.ok().and_then(Result::ok);
+        let listed = tasks::blocking(move || list_with_halts(&*driver)).await.ok().and_then(Result::ok);
         let running = listed.map(|vms| {
-            let running = vms.into_iter().filter(|found| matches!(found.state, VmState::Running(_)));
-            Arc::new(running.filter_map(|found| found.vm.parse().ok()).collect())
+            let running =
+                vms.into_iter().filter(|(found, halt)| matches!(found.state, VmState::Running(_)) && halt.is_none());
+            Arc::new(running.filter_map(|(found, _)| found.vm.parse().ok()).collect())
         });
         self.inner.liveness.tracker().record_answer(me, running.clone(), now());
         running

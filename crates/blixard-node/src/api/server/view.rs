@@ -140,7 +140,7 @@ impl Server {
         if let blixard_hypervisor::VmState::Running(running) = found.state {
             view.lazy = running.lazy;
             view.pid = Some(running.pid).filter(|pid| *pid != 0);
-            view.accelerator = Some(running.accelerator.to_string());
+            view.accelerator = (!live.is_halted).then(|| running.accelerator.to_string());
             view.confinement = Some(confinement_view(running.confinement));
         }
         view
