@@ -53,9 +53,10 @@ disk.raw1 : start=262144, type="Linux root (x86-64)", uuid=$root_id
 END
 
 cd system
+# The longer wait for the EFI partition is not in Debian's recipe. Without KVM, a busy host needs more than 90 s.
 cat >etc/fstab <<END
 PARTUUID=$root_id / ext4 rw,discard,errors=remount-ro,x-systemd.growfs 0 1
-PARTUUID=$efi_id /boot/efi vfat defaults 0 0
+PARTUUID=$efi_id /boot/efi vfat defaults,x-systemd.device-timeout=10min 0 0
 END
 mkdir -p etc/default/grub.d
 printf 'GRUB_DISABLE_LINUX_UUID=true\nGRUB_DISABLE_LINUX_PARTUUID=false\n' >etc/default/grub.d/10_cloud.cfg

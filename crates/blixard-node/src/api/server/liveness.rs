@@ -106,7 +106,13 @@ impl Tracker {
 
     /// Returns true if this round has to ask the leader.
     pub(super) fn take_doubt(&mut self) -> bool {
-        std::mem::take(&mut self.is_leader_doubted) || !matches!(self.contact, Contact::Leader { .. })
+        std::mem::take(&mut self.is_leader_doubted)
+            || matches!(self.contact, Contact::Election { .. } | Contact::Outage)
+    }
+
+    /// Returns true before the first round, unless a request has waited for the leader.
+    pub(super) fn is_starting_undisturbed(&self) -> bool {
+        matches!(self.contact, Contact::Starting) && !self.is_leader_doubted
     }
 
     /// Records a request of a client. Returns true if the caller has to probe the nodes that the rounds left out.

@@ -23,6 +23,8 @@ use blixard_runtime::{clock, tasks};
 
 /// Interval at which a read that waits for the leader checks for an outage.
 const OUTAGE_CHECK_EVERY: Duration = Duration::from_millis(100);
+/// Time in which a node that starts normally reaches the leader.
+const FIRST_CONTACT_MAX: Duration = Duration::from_secs(10);
 /// Time for which one list of this node's guests answers all probes.
 const OWN_LIST_LIFETIME: Duration = Duration::from_secs(2);
 
@@ -96,8 +98,14 @@ impl Server {
     /// Tracks the leader and the other nodes for as long as the node runs. Sends nothing while all is well.
     pub(crate) async fn track_liveness(self) {
         let (me, raft, liveness) = (self.inner.me, &self.inner.raft, &self.inner.liveness);
+        let started = Instant::now();
         loop {
             sleep(tasks::until_next_second()).await;
+            let awaits_contact = !*self.inner.contact.borrow() && started.elapsed() < FIRST_CONTACT_MAX;
+            if awaits_contact && liveness.tracker().is_starting_undisturbed() {
+                // Probes would open connections to all nodes at each start.
+                continue;
+            }
             if !raft.read(|state| state.nodes.contains_key(&me)) {
                 // A node that joins has not had a leader yet.
                 continue;
