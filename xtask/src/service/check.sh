@@ -31,7 +31,7 @@ eventually() {
     deadline=$(($(date +%s) + wait_seconds_max))
     until "$@" >last 2>&1; do
         [ "$(date +%s)" -lt "$deadline" ] || fail "timed out: $*: $(cat last)"
-        sleep 1
+        sleep 3
     done
 }
 

@@ -17,9 +17,9 @@ fn installer() -> Vec<u8> {
     // The checksum and the signature of the first entry, then a bootable entry of one sector in sector 19.
     catalog[28..32].copy_from_slice(&[0xaa, 0x55, 0x55, 0xaa]);
     (catalog[32], catalog[38], catalog[40]) = (0x88, 4, 19);
-    // mov dx, 0x3f8; for each letter: mov al, letter; out dx, al; then: hlt; jmp back.
+    // cli; mov dx, 0x3f8; for each letter: mov al, letter; out dx, al; then: hlt; jmp back.
     let letters = b"CD!".iter().flat_map(|letter| [0xb0, *letter, 0xee]);
-    let code: Vec<u8> = [0xba, 0xf8, 0x03].into_iter().chain(letters).chain([0xf4, 0xeb, 0xfd]).collect();
+    let code: Vec<u8> = [0xfa, 0xba, 0xf8, 0x03].into_iter().chain(letters).chain([0xf4, 0xeb, 0xfd]).collect();
     let mut cd = vec![0; 512 * CD_SECTOR];
     let parts: [(usize, &[u8]); 5] = [
         (16 * CD_SECTOR, b"\x01CD001\x01"),

@@ -200,7 +200,7 @@ fn failures_name_their_reason(guest: &Guest) {
 
 /// Returns a disk whose boot code writes a line to the serial port, and then halts.
 fn halting_disk() -> Vec<u8> {
-    let mut disk = vec![0xba, 0xf8, 0x03]; // mov dx, 0x3f8
+    let mut disk = vec![0xfa, 0xba, 0xf8, 0x03]; // cli; mov dx, 0x3f8
     disk.extend(b"\nloading\n".iter().flat_map(|byte| [0xb0, *byte, 0xee])); // mov al, byte; out dx, al
     disk.extend([0xfa, 0xf4, 0xeb, 0xfd]); // cli; stop: hlt; jmp stop
     disk.resize(1 << 20, 0);
