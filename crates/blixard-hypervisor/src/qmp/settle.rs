@@ -78,7 +78,9 @@ mod tests {
         let mut monitor = Monitor::new(ours, Some(Settling { base: base.to_owned(), steps, undo })).unwrap();
         theirs.write_all(b"{\"return\": {}, \"id\": \"ready\"}\n").unwrap();
         assert_eq!(monitor.receive(), Some(vec![Event::Ready]));
-        (monitor, BufReader::new(theirs))
+        let mut theirs = BufReader::new(theirs);
+        assert_eq!(next_command(&mut theirs)["execute"], "query-status");
+        (monitor, theirs)
     }
 
     fn next_command(theirs: &mut BufReader<UnixStream>) -> Value {

@@ -8,6 +8,7 @@ mod ring;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -111,6 +112,8 @@ impl History {
         samples.extend(earlier.map(|earlier| (NODE_FILE, node_sample(&measured.vms, at, earlier, &now))));
         let store = || {
             std::fs::create_dir_all(&self.folder)?;
+            // This also closes a folder that release 0.2.0 has left open to all users.
+            std::fs::set_permissions(&self.folder, std::fs::Permissions::from_mode(0o700))?;
             if let Ok(vms) = &vms {
                 self.remove_others(vms)?;
             }

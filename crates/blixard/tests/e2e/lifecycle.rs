@@ -185,7 +185,10 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
     let ran = create("late", "tiny", &["--publish", &format!("127.0.0.1:{port}:80")]).ends_with(8);
     assert!(ran.stderr.contains(&format!("127.0.0.1:{port}")), "{ran:?}");
     let vm = cluster.vm(1, "late").unwrap();
-    assert_eq!((&vm["phase"], &vm["retrying"]), (&"failed".into(), &false.into()));
+    assert_eq!((&vm["phase"], &vm["retrying"]), (&"failed".into(), &true.into()));
+    drop(listener);
+    let vm = cluster.wait_for_vm(1, "late", "running", |view| view["phase"] == "running");
+    kill(cluster.processes(1, &vm).hypervisor, Signal::SIGKILL).unwrap();
     let notified: Value =
         eventually("a notification", || serde_json::from_slice(&webhook.posts("/hook").pop()?.body).ok());
     assert_eq!((&notified["topic"], &notified["vm"]), (&"vm-failed".into(), &"late".into()));

@@ -105,8 +105,9 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
     cluster.spawn(1);
     wait_for_unknown(&cluster, 2, &["on-3"]);
     eventually("a current list", || cluster.run(2, &["vm", "list"]).stderr.is_empty().then_some(()));
+    eventually("a line about the return", || cluster.log(2).contains("node 1 answers again").then_some(()));
     let log = cluster.log(1) + &cluster.log(2);
-    assert!(log.contains("node 1 answers again") && !log.contains("NodeId(") && !log.contains("Some("), "{log}");
+    assert!(!log.contains("NodeId(") && !log.contains("Some("), "{log}");
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn witness_keeps_the_quorum_and_stores_nothing() {
     cluster.wait_complete();
     assert!(!cluster.run(1, &["cluster", "status"]).ends_with(0).stdout.contains("--witness"));
     cluster.import_disk();
-    let disk = cluster.env.write("other.raw", vec![1; 1 << 20]);
+    let disk = cluster.env.write("other.raw", [&[0; 510][..], &[0x55, 0xaa], &[1; (1 << 20) - 512]].concat());
     let refused = cluster.run(3, &["image", "import", "--name", "other", &disk]).ends_with(REJECTED);
     assert!(refused.stderr.contains("is a witness"), "{refused:?}");
     let on_witness = ["vm", "create", "there", "--image", "disk", "--node", "3", "--timeout", "1s"];
