@@ -136,7 +136,10 @@ pub(super) fn command_line(spec: &LaunchSpec, equipment: &Equipment, uefi: Optio
     option("smp", format!("{}{}", spec.vcpus, more_vcpus.unwrap_or_default()));
     let more_memory =
         (room.memory_mib > spec.memory_mib).then(|| format!(",slots={MEMORY_SLOTS},maxmem={}M", room.memory_mib));
-    option("m", format!("{}M{}", spec.memory_mib, more_memory.unwrap_or_default()));
+    // With exactly 2 GiB, a microvm gets its initial ramdisk at the very end of the memory, where the firmware
+    // overwrites it. With other sizes, QEMU's loader moves it.
+    let memory_mib = if machine == Machine::Microvm && spec.memory_mib == 2048 { 2047 } else { spec.memory_mib };
+    option("m", format!("{memory_mib}M{}", more_memory.unwrap_or_default()));
     if let Boot::Kernel { kernel, initrd, cmdline, .. } = &spec.boot {
         option("kernel", files.reopen_path(kernel));
         if let Some(initrd) = initrd {
@@ -444,6 +447,7 @@ mod tests {
         assert_eq!(size(1, 1024, Host { has_microvm: false, ..TCG }), "-smp 1 -m 1024M,slots=16,maxmem=16000M");
         assert_eq!(size(12, 16_000, pc), "-smp 12 -m 16000M");
         assert_eq!([size(1, 1023, pc), size(1, 1024, KVM)], ["-smp 1 -m 1023M", "-smp 1 -m 1024M"]);
+        assert_eq!(size(1, 2048, KVM), "-smp 1 -m 2047M", "the firmware would overwrite the initial ramdisk");
     }
 
     #[test]
