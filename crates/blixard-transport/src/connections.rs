@@ -393,23 +393,6 @@ mod tests {
         peer.close().await;
     }
 
-    #[tokio::test]
-    async fn both_sides_of_a_raft_connection_ask_for_prompt_acknowledgements() {
-        for (protocol, asks) in [(Protocol::Raft, true), (Protocol::Peer, false)] {
-            let (caller, peer) = with_echoing_peer(protocol).await;
-            let connection = caller.connect(peer.id(), protocol).await.unwrap();
-            for _ in 0..3 {
-                let (send, mut recv) = connection.open_bi().await.unwrap();
-                drop(send);
-                recv.read_to_end(0).await.unwrap();
-            }
-            let stats = connection.stats();
-            assert_eq!([stats.frame_tx.ack_frequency > 0, stats.frame_rx.ack_frequency > 0], [asks; 2], "{protocol:?}");
-            caller.close().await;
-            peer.close().await;
-        }
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_restarted_peer_loses_its_old_connections_and_a_new_peer_keeps_them() {
         let open = async || {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use iroh::endpoint::{AckFrequencyConfig, QuicTransportConfig, QuicTransportConfigBuilder, Side, VarInt};
+use iroh::endpoint::{QuicTransportConfig, QuicTransportConfigBuilder, Side, VarInt};
 
 use super::congestion::ByDistance;
 
@@ -57,14 +57,12 @@ pub(super) fn for_bulk() -> QuicTransportConfigBuilder {
     common(IDLE_TIMEOUT, KEEP_ALIVE).initial_rtt(BULK_ROUND_TRIP)
 }
 
-/// Settings of one side of a connection for Raft. It asks the other side to acknowledge each packet at once.
+/// Settings of one side of a connection for Raft.
 ///
-/// A delayed acknowledgement of a heartbeat wakes both processes once more. On a LAN it also arrives just when the sender
-/// gives up waiting, and sends needless probes.
+/// Prompt acknowledgements would save wake-ups, but no connection may set `ack_frequency_config`. With it, noq-proto (1.4
+/// to 1.6) aborts the process when a peer abandons the last path: <https://github.com/n0-computer/noq/issues/807>.
 pub(super) fn for_raft(side: Side) -> QuicTransportConfig {
-    let mut acknowledgements = AckFrequencyConfig::default();
-    acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
     // With equal intervals, both sides would send their keep-alive packets at the same moment.
     let keep_alive = if side == Side::Server { RAFT_KEEP_ALIVE } else { RAFT_KEEP_ALIVE + KEEP_ALIVE / 2 };
-    common(IDLE_TIMEOUT, keep_alive).send_window(SEND_BYTES_MAX).ack_frequency_config(Some(acknowledgements)).build()
+    common(IDLE_TIMEOUT, keep_alive).send_window(SEND_BYTES_MAX).build()
 }
