@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::guests;
 use crate::http_client::{self, Answer};
+use crate::node_log;
 use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal};
 
 /// Configuration of a test cluster.
@@ -430,11 +431,10 @@ impl Drop for Cluster {
         }
         for id in 1..=self.members.len() {
             guests::kill_guests(&self.data_dir(id));
-            if std::thread::panicking() {
-                let log = self.log(id);
-                let lines: Vec<&str> = log.lines().collect();
-                println!("last log lines of node {id}:\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
-            }
+        }
+        if std::thread::panicking() {
+            let logs: Vec<String> = (1..=self.members.len()).map(|id| self.log(id)).collect();
+            print!("{}", node_log::report(&logs));
         }
     }
 }

@@ -34,6 +34,7 @@ mod mail_server;
 mod mobility;
 mod nat;
 mod network_settings;
+mod node_log;
 mod notifications;
 mod observability;
 mod openmetrics;
