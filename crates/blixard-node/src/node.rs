@@ -169,7 +169,11 @@ impl Node {
         services.start_tasks(&mut tasks, http_listener);
         services.accept_connections();
 
-        let me = enter_cluster(&services, &user, ticket.as_ref()).await?;
+        let me = tokio::select! {
+            entered = enter_cluster(&services, &user, ticket.as_ref()) => entered?,
+            // Joining has no time limit, and cannot succeed after a failure of the endpoint.
+            end = services.signals.ended() => return Err(start_error(end)),
+        };
         services.start_member_tasks(&mut tasks, &me);
         wait_for_membership(&me, &services.signals).await?;
 
@@ -241,11 +245,16 @@ async fn wait_for_membership(me: &ThisNode, signals: &Signals) -> Result<(), Sta
     signals.set_progress("joined the cluster; waiting for its state");
     tokio::select! {
         () = me.is_member() => Ok(()),
-        end = signals.ended() => Err(match end {
-            Ended::Removed(node) => StartError::Removed(node),
-            Ended::Failed(reason) => StartError::Failed(anyhow!(reason)),
-            Ended::Recovers => StartError::Failed(anyhow!("restart the node, because its cluster is being recovered")),
-        }),
+        end = signals.ended() => Err(start_error(end)),
+    }
+}
+
+/// Returns the error of a node that has to end before it has started.
+fn start_error(end: Ended) -> StartError {
+    match end {
+        Ended::Removed(node) => StartError::Removed(node),
+        Ended::Failed(reason) => StartError::Failed(anyhow!(reason)),
+        Ended::Recovers => StartError::Failed(anyhow!("restart the node, because its cluster is being recovered")),
     }
 }
 

@@ -16,6 +16,7 @@ mod connections;
 mod dht;
 mod dial;
 mod domain;
+mod failure;
 mod hold;
 pub mod hop;
 mod host_addresses;
@@ -54,6 +55,7 @@ pub use blixard_runtime::private_file::write_private;
 pub use connection_slots::BUSY;
 pub use dial::{ConnectError, no_room, refusal};
 pub use domain::{Domain, dns_record};
+pub use failure::endpoint_panic;
 pub use identity::KEY_LOST;
 pub use identity::{SecretKey, load_or_create_key};
 pub use iroh::endpoint::{Connection, RecvStream, SendStream};
@@ -69,7 +71,8 @@ pub use ticket::{TicketKind, decode_content};
 
 use connection_slots::ConnectionSlots;
 use connections::Connections;
-use hop::{DirectFirst, Hops};
+use failure::EndedTasks;
+use hop::Hops;
 use mapping::Mapping;
 use neighbours::Neighbours;
 use observed::ObservedAddresses;
@@ -127,6 +130,7 @@ struct Inner {
     neighbours: OnceLock<Neighbours>,
     incarnation: u64,
     acceptor: std::sync::Mutex<Option<Acceptor>>,
+    ended_tasks: EndedTasks,
 }
 
 impl Transport {
@@ -140,6 +144,7 @@ impl Transport {
         let connections = Connections::default();
         let monitor = ConnectionMonitor::default();
         let hops = Hops::default();
+        let ended_tasks = EndedTasks::default();
         let relays = Relays::open(config.uses_relays).await?;
         let mut net_report = NetReportConfig::default();
         net_report.captive_portal_check = false;
@@ -151,7 +156,7 @@ impl Transport {
             .address_lookup(address_book.clone())
             .address_lookup(hops.clone())
             .add_custom_transport(hops.network())
-            .path_selector(Arc::new(DirectFirst))
+            .path_selector(Arc::new(ended_tasks.path_selector()))
             .transport_config(quic_settings::for_requests())
             .dns_resolver(domain::host_resolver().build())
             .relay_mode(if config.uses_relays { RelayMode::Custom(RelayMap::empty()) } else { RelayMode::Disabled })
@@ -190,6 +195,7 @@ impl Transport {
             tunnels: tunnel::Pool::default(),
             incarnation,
             acceptor,
+            ended_tasks,
         };
         let inner = Arc::new(inner);
         inner.hops.attach(&inner);
@@ -199,9 +205,10 @@ impl Transport {
     /// Starts to accept connections, with one handler per protocol. The transport itself handles forwarded packets of
     /// other members.
     pub fn serve(&self, handlers: Vec<(Protocol, Handler)>) {
-        let Inner { endpoint, access, slots, hops, acceptor, .. } = &*self.inner;
+        let Inner { endpoint, access, slots, hops, acceptor, ended_tasks, .. } = &*self.inner;
         let handlers = handlers.into_iter().chain([(Protocol::Hop, hops.handler(endpoint))]).collect();
-        let started = Acceptor::start(endpoint.clone(), handlers, access.clone(), slots.clone());
+        let ended = ended_tasks.acceptor.clone();
+        let started = Acceptor::start(endpoint.clone(), handlers, access.clone(), slots.clone(), ended);
         *acceptor.lock().expect("no holder of this lock panics") = Some(started);
     }
 
@@ -302,6 +309,7 @@ impl Transport {
 
     /// Stops all handlers, then closes the endpoint, which notifies the peers at once.
     pub async fn close(&self) {
+        self.inner.ended_tasks.closing.cancel();
         self.inner.neighbours.get().into_iter().for_each(Neighbours::stop);
         self.inner.mapping.close();
         let acceptor = self.inner.acceptor.lock().expect("no holder of this lock panics").take();

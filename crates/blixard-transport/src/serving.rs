@@ -2,10 +2,12 @@
 //! handler, and each connection one task. Connections with bulk data run on the bulk threads, encryption included.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use blixard_core::EndpointId;
 use blixard_runtime::tasks;
+use futures::FutureExt;
 use iroh::Endpoint;
 use iroh::endpoint::{AfterHandshakeOutcome, Connection, EndpointHooks, Incoming, ServerConfig, Side, VarInt};
 use iroh::protocol::{AcceptError, DynProtocolHandler, ProtocolHandler};
@@ -103,11 +105,13 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
+    /// Starts the task. It cancels `ended` when it stops by itself, but not when it is dropped.
     pub(super) fn start(
         endpoint: Endpoint,
         handlers: BTreeMap<Protocol, Handler>,
         access: AccessList,
         slots: ConnectionSlots,
+        ended: CancellationToken,
     ) -> Self {
         let alpn = |protocol: &Protocol| protocol.alpn().to_vec();
         endpoint.set_alpns(handlers.keys().map(alpn).collect());
@@ -118,7 +122,8 @@ impl Acceptor {
         let raft = Arc::new(raft.set_transport_config(quic_settings::for_raft(Side::Server)).build());
         let server = Arc::new(Server { handlers, access, slots, bulk: Arc::new(bulk), raft });
         let stopping = CancellationToken::new();
-        let task = AbortOnDropHandle::new(tokio::spawn(server.run(endpoint, stopping.clone())));
+        let running = AssertUnwindSafe(server.run(endpoint, stopping.clone())).catch_unwind();
+        let task = AbortOnDropHandle::new(tokio::spawn(running.map(move |_| ended.cancel())));
         Self { stopping, task }
     }
 

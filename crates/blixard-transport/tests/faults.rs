@@ -7,7 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::EndpointId;
-use blixard_transport::{Connection, Protocol, SecretKey, Transport, TransportConfig, handler};
+use blixard_transport::{Connection, Protocol, SecretKey, Transport, TransportConfig, endpoint_panic, handler};
+use futures::FutureExt;
+use futures::stream::BoxStream;
+use iroh::address_lookup::{AddressLookup, Error as LookupError, Item};
 use iroh::endpoint::transports::{PathSelection, PathSelectionContext, PathSelector};
 use iroh::endpoint::{ConnectionError, PortmapperConfig, QuicTransportConfig, presets};
 use iroh::{Endpoint, EndpointAddr, RelayMap, RelayMode, TransportAddr};
@@ -77,4 +80,46 @@ async fn a_peer_that_abandons_the_last_path_ends_only_its_connection() {
 
     peer.connect(address, Protocol::Raft.alpn()).await.expect("the node accepts no more connections");
     tokio::join!(node.close(), peer.close());
+}
+
+/// Panics in the task that iroh runs for the dialled peer.
+#[derive(Debug)]
+struct PanickingLookup;
+
+impl AddressLookup for PanickingLookup {
+    fn resolve(&self, _: iroh::EndpointId) -> Option<BoxStream<'static, Result<Item, LookupError>>> {
+        panic!("a planted fault");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_in_a_task_of_iroh_is_a_failure_of_the_endpoint() {
+    let (node, peer) = (open().await, SecretKey::generate().id());
+    node.serve(Vec::new());
+    assert_eq!(node.failed().now_or_never(), None);
+
+    node.dialled(peer).unwrap().0.address_lookup().unwrap().add(PanickingLookup);
+    node.connect(peer, Protocol::Raft).await.unwrap_err();
+    assert_eq!(timeout(DEADLINE, node.failed()).await, Ok("the main task of iroh has ended"));
+    timeout(DEADLINE, node.close()).await.expect("a failed endpoint cannot be closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_the_transport_is_no_failure() {
+    let node = open().await;
+    node.serve(Vec::new());
+    node.close().await;
+    assert_eq!(node.failed().now_or_never(), None);
+}
+
+#[test]
+fn only_panics_in_the_packages_of_the_endpoint_are_reported() {
+    let mut reported = Box::pin(endpoint_panic());
+    std::panic::catch_unwind(|| panic!("a planted fault")).unwrap_err();
+    assert_eq!(reported.as_mut().now_or_never(), None);
+
+    // A connection id has at most 20 bytes.
+    std::panic::catch_unwind(|| noq_proto::ConnectionId::new(&[0; 21])).unwrap_err();
+    let text = reported.now_or_never().expect("the panic was not reported");
+    assert!(text.contains("/noq-proto-"), "{text}");
 }

@@ -17,8 +17,8 @@ use super::signals::Signals;
 use super::standing_connections::keep_connections;
 use super::tasks::Tasks;
 use super::upkeep::{
-    ThisNode, end_for_recovery, end_when_documents_fail, keep_access, keep_contact, keep_document_peers,
-    keep_membership,
+    ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access, keep_contact,
+    keep_document_peers, keep_membership,
 };
 use super::{VMS_DIR, driver, host_checks};
 use crate::agent::{Agent, AgentServices};
@@ -144,6 +144,7 @@ impl Services {
     pub(super) fn start_tasks(&self, tasks: &mut Tasks, http_listener: TcpListener) {
         let http_state = (Arc::new(http_listener), self.http_sources());
         tasks.keep("http", &http_state, |(listener, sources)| http::run(listener, sources));
+        tasks.keep("endpoint", self, |s| end_when_endpoint_fails(s.core.transport, s.signals.end));
         tasks.keep("contact", self, |s| keep_contact(s.core.raft, s.signals.contact));
         tasks.keep("paths", self, |s| watch_paths(s.config.id, s.core.raft, s.core.transport));
         if self.config.enable_port_mapping {

@@ -205,6 +205,12 @@ pub(super) async fn end_when_documents_fail(documents: Documents, end: watch::Se
     end.send_replace(Some(Ended::Failed(format!("the document store has failed: {reason:#}"))));
 }
 
+/// Ends the node when its endpoint has failed. Only a new process gets a working one.
+pub(super) async fn end_when_endpoint_fails(transport: Transport, end: watch::Sender<Option<Ended>>) {
+    let reason = transport.failed().await;
+    end.send_replace(Some(Ended::Failed(format!("the network endpoint has failed: {reason}"))));
+}
+
 /// Checks this node's record every second, and keeps it up to date. While there is no leader, it searches for members
 /// that the replica lacks. Ends the node when the cluster has removed it, or when it cannot continue.
 pub(super) async fn keep_membership(

@@ -6,9 +6,10 @@ use anyhow::{Context, anyhow};
 use blixard_api::user::UserState;
 use blixard_core::{NodeId, Rejection};
 use blixard_node::config::NodeConfig;
-use blixard_node::transport::Registry;
+use blixard_node::transport::{Registry, endpoint_panic};
 use blixard_node::{Ended, JoinRefusal, Node, StartError, choose_node_id, restore_limits};
 use clap::Args;
+use futures::FutureExt;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::config::{self, NodeSettings};
@@ -86,8 +87,11 @@ async fn run_until_ended(args: NodeArgs, backoff: &StartBackoff) -> anyhow::Resu
 
     // Dropping `traces` after the node has stopped sends the remaining spans.
     let (config, has_id, traces) = prepared?;
+    let mut panicked =
+        std::pin::pin!(endpoint_panic().map(|text| format!("the network endpoint has panicked: {text}")));
     let (node, id) = tokio::select! {
         started = start(config, has_id, UserState::locate()?) => started.map_err(start_failure)?,
+        reason = &mut panicked => return Err(anyhow!(reason).context("start the node")),
         // Joining waits for as long as the other nodes are unreachable. An aborted start leaves no more behind than a
         // crash would, and the next start continues from that.
         name = signals.received() => {
@@ -102,6 +106,7 @@ async fn run_until_ended(args: NodeArgs, backoff: &StartBackoff) -> anyhow::Resu
 
     let ended = tokio::select! {
         ended = node.ended() => Some(ended),
+        reason = panicked => Some(Ended::Failed(reason)),
         name = signals.received() => {
             tracing::info!("{name} received");
             None
