@@ -10,6 +10,7 @@ mod guests;
 mod hellos;
 mod join_targets;
 mod leave;
+mod membership;
 mod number;
 mod paths;
 mod record;

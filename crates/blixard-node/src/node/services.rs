@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 use super::core_services::CoreServices;
 use super::data_dir::DataDir;
 use super::guests::may_start;
+use super::membership::keep_membership;
 use super::paths::watch_paths;
 use super::relays::keep_relays;
 use super::signals::Signals;
@@ -18,7 +19,7 @@ use super::standing_connections::keep_connections;
 use super::tasks::Tasks;
 use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access, keep_contact,
-    keep_document_peers, keep_membership,
+    keep_document_peers,
 };
 use super::{VMS_DIR, driver, host_checks};
 use crate::agent::{Agent, AgentServices};
