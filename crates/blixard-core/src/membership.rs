@@ -66,8 +66,9 @@ pub struct RaftView {
     pub learners: BTreeSet<NodeId>,
     /// The nodes whose log is as long as the leader's, or nearly so.
     pub caught_up: BTreeSet<NodeId>,
-    /// Milliseconds since each other node last answered this leader, or since this leader was elected if the node has
-    /// not answered yet. A node without an entry counts neither as healthy nor as lost.
+    /// Milliseconds since each other node last answered this leader. For a node that has not answered yet, they count
+    /// from the election, and are left out until they exceed [`HEALTHY_WITHIN_MS`]. A node without an entry counts
+    /// neither as healthy nor as lost.
     pub silent_ms: BTreeMap<NodeId, u64>,
     /// The other nodes that have answered this leader for [`STEADY_AFTER_MS`] without a pause.
     pub steady: BTreeSet<NodeId>,

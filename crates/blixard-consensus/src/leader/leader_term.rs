@@ -28,10 +28,13 @@ impl LeaderTerm {
         ms_from(self.since, now)
     }
 
-    /// Returns the milliseconds since a node last answered, and `None` for a node that is not in the group. For a node
-    /// that has not answered yet, the time counts from the election, or from when the node joined the group.
+    /// Returns the milliseconds since a node last answered, and `None` for a node that is not in the group.
+    ///
+    /// For a node that has not answered yet, the time counts from the election, or from when the node joined the group.
+    /// The result is `None` while that time is so short that the node, which may be dead, would count as healthy.
     pub(super) fn silent_ms(&self, view: &GroupView, node: NodeId, now: Instant) -> Option<u64> {
-        view.silent_ms(node, self.others.get(&node).map_or(0, |since| ms_from(*since, now)))
+        let assumed_ms = self.others.get(&node).map_or(0, |since| ms_from(*since, now));
+        view.silent_ms.get(&node)?.or((assumed_ms > HEALTHY_WITHIN_MS).then_some(assumed_ms))
     }
 
     /// Records the other nodes of the group, and those that answer now.
@@ -82,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_just_joined_is_not_lost() {
+    fn a_node_that_has_just_joined_is_neither_healthy_nor_lost() {
         let begin = Instant::now();
         let at = |ms: u64| begin + Duration::from_millis(ms);
         let mut leader_term = LeaderTerm::new(2, begin);
@@ -91,8 +94,9 @@ mod tests {
         before.silent_ms.remove(&NodeId(3));
         leader_term.record(&before, at(0));
         leader_term.record(&joined, at(60_000));
-        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(60_000)), Some(0));
-        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(61_000)), Some(1_000));
+        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(60_000)), None);
+        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(60_000 + HEALTHY_WITHIN_MS)), None);
+        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(64_000)), Some(4_000));
         assert_eq!(
             leader_term.silent_ms(&joined, NodeId(1), at(61_000)),
             Some(61_000),

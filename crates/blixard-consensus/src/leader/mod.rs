@@ -116,6 +116,20 @@ fn write_all<F: Future<Output = anyhow::Result<()>>>(writes: impl Iterator<Item 
     try_join_all(writes.take(WRITES_MAX))
 }
 
+/// Returns the group as the decisions about voters and notes see it.
+fn raft_view(view: &GroupView, leader_term: &LeaderTerm, now: Instant) -> RaftView {
+    let others = view.voters.union(&view.learners).copied().filter(|node| *node != view.node);
+    let caught_up = view.matched.iter().filter(|(_, index)| **index + CAUGHT_UP_ENTRIES >= view.last_log);
+    RaftView {
+        leader: view.node,
+        voters: view.voters.clone(),
+        learners: view.learners.clone(),
+        caught_up: caught_up.map(|(node, _)| *node).chain([view.node]).collect(),
+        silent_ms: others.filter_map(|node| Some((node, leader_term.silent_ms(view, node, now)?))).collect(),
+        steady: leader_term.steady(now),
+    }
+}
+
 async fn run_round<E: Environment>(
     raft: &Raft<E>,
     view: &GroupView,
@@ -125,16 +139,7 @@ async fn run_round<E: Environment>(
     let leader_ms = leader_term.age_ms(now);
     let (step, placements, copies, ahead, mut notes) = raft.read(|state| {
         let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
-        let others = view.voters.union(&view.learners).copied().filter(|node| *node != view.node);
-        let caught_up = view.matched.iter().filter(|(_, index)| **index + CAUGHT_UP_ENTRIES >= view.last_log);
-        let raft_view = RaftView {
-            leader: view.node,
-            voters: view.voters.clone(),
-            learners: view.learners.clone(),
-            caught_up: caught_up.map(|(node, _)| *node).chain([view.node]).collect(),
-            silent_ms: others.filter_map(|node| Some((node, leader_term.silent_ms(view, node, now)?))).collect(),
-            steady: leader_term.steady(now),
-        };
+        let raft_view = raft_view(view, leader_term, now);
         let placements =
             schedulable_nodes(view, &members, leader_ms).map(|open| state.schedule(&open)).unwrap_or_default();
         let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
@@ -226,6 +231,8 @@ async fn change_membership<E: Environment>(
 mod tests {
     use std::collections::BTreeMap;
 
+    use blixard_core::State;
+
     use super::*;
 
     /// Returns the view of node 2 as leader of three, with the times since the other two last answered.
@@ -264,6 +271,37 @@ mod tests {
             "a new leader waits although all members have answered"
         );
     }
+
+    /// Returns the view of a leader that was elected a moment ago, and a state in which node 3 is no longer a member.
+    fn after_election(silent_ms: [Option<u64>; 2]) -> (RaftView, State) {
+        let ((view, _), now) = (view(silent_ms), Instant::now());
+        let mut leader_term = LeaderTerm::new(view.term, now);
+        leader_term.record(&view, now);
+
+        let mut state = State::default();
+        for id in [NodeId(1), NodeId(2)] {
+            state.nodes.insert(id, crate::testing::node(id, crate::testing::absent(), "0.1.0"));
+        }
+        (raft_view(&view, &leader_term, now + TICK), state)
+    }
+
+    #[test]
+    fn a_new_leader_removes_no_voter_before_the_remaining_ones_have_answered() {
+        let (view, state) = after_election([None, Some(20)]);
+        assert_eq!(state.plan_membership(&view), None, "node 1 may be dead, and node 2 alone is no majority of two");
+        let (view, state) = after_election([Some(20), Some(20)]);
+        assert_eq!(state.plan_membership(&view), Some(MembershipStep::Remove(NodeId(3))));
+    }
+
+    #[test]
+    fn a_lost_node_is_back_only_when_it_has_answered_the_new_leader() {
+        for (silent_ms, is_back) in [(None, false), (Some(20), true)] {
+            let (view, mut state) = after_election([silent_ms, Some(20)]);
+            state.history.lost.insert(NodeId(1));
+            assert_eq!(state.plan_notes(&view, 2).contains(&Note::Back(NodeId(1))), is_back);
+        }
+    }
+
     #[tokio::test]
     async fn the_writes_of_a_round_run_concurrently() {
         let all = tokio::sync::Barrier::new(WRITES_MAX);
