@@ -171,6 +171,8 @@ impl PeerDials {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Connections {
     incarnations: Arc<Mutex<HashMap<EndpointId, u64>>>,
+    /// Number of the process before the last known one, for each peer.
+    replaced: Arc<Mutex<HashMap<EndpointId, u64>>>,
     dials: Arc<Mutex<HashMap<EndpointId, Arc<PeerDials>>>>,
     slots: Arc<Mutex<HashMap<(EndpointId, Protocol), SharedSlot>>>,
 }
@@ -206,12 +208,20 @@ impl Connections {
         self.incarnations.lock().expect("no holder of this lock panics").get(&peer) == Some(&incarnation)
     }
 
+    /// Returns true when the peer's process before the last known one had this number.
+    pub(super) fn was_replaced(&self, peer: EndpointId, incarnation: u64) -> bool {
+        self.replaced.lock().expect("no holder of this lock panics").get(&peer) == Some(&incarnation)
+    }
+
     /// Drops connections to an earlier process of a peer. When the peer's first process is recorded, the existing
     /// connections may belong to it or to an earlier one: only those that receive nothing are closed.
     pub(super) fn met(&self, peer: EndpointId, incarnation: u64) {
         let before = self.incarnations.lock().expect("no holder of this lock panics").insert(peer, incarnation);
         if before == Some(incarnation) {
             return;
+        }
+        if let Some(before) = before {
+            self.replaced.lock().expect("no holder of this lock panics").insert(peer, before);
         }
         self.reset_peer_backoff(peer);
         let slots = self.slots.lock().expect("no holder of this lock panics");

@@ -301,6 +301,11 @@ impl Transport {
         self.inner.connections.is_met(peer, incarnation)
     }
 
+    /// Returns true when the peer's process with this number was known, and the last known one has replaced it.
+    pub fn was_replaced(&self, peer: EndpointId, incarnation: u64) -> bool {
+        self.inner.connections.was_replaced(peer, incarnation)
+    }
+
     /// Records the number of a peer's live process. Drops connections to an earlier process: they are dead, and
     /// callers would wait for them to time out.
     pub fn met(&self, peer: EndpointId, incarnation: u64) {

@@ -35,6 +35,10 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest wait for a leader to accept the new record of a member. After that, the member gets the list of members
 /// anyway.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait for the answer of a process that has replaced the caller's. A hello waits 5 s.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
+/// Wait between two questions to that process.
+const SUCCESSOR_RETRY_WAIT: Duration = Duration::from_millis(100);
 /// Most requests that are decided at once. Others wait, and may time out.
 const DECIDING_MAX: usize = 16;
 
@@ -145,6 +149,28 @@ pub(crate) fn last_key_conflict(member: EndpointId) -> Option<(KeyConflict, Dura
     conflicts.get(&member).map(|(conflict, at)| (conflict.clone(), at.elapsed()))
 }
 
+/// Returns the number of the process that answers for a member's key. `incarnation` is the number of the caller's
+/// process, which is not the last known one.
+async fn running_process(raft: &Raft, transport: &Transport, caller: EndpointId, incarnation: u64) -> Option<u64> {
+    // After a restart of the node, its new process responds or none does: connections to the earlier process are dead.
+    // A long wait would delay each restart.
+    if !transport.was_replaced(caller, incarnation) {
+        return raft.process_of(caller).await;
+    }
+
+    // A process that returns after another one has replaced it was not restarted, so its successor probably runs. A
+    // slow answer must not make the successor lose its guests.
+    let answer = async {
+        loop {
+            if let Some(process) = raft.process_of(caller).await {
+                return process;
+            }
+            tokio::time::sleep(SUCCESSOR_RETRY_WAIT).await;
+        }
+    };
+    tokio::time::timeout(SUCCESSOR_TIMEOUT, answer).await.ok()
+}
+
 async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller: EndpointId) -> JoinAnswer {
     let Some(cluster) = raft.read(|state| state.cluster) else {
         return JoinAnswer::TryLater("this node is not part of a cluster yet".into());
@@ -157,9 +183,7 @@ async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller
     }
     let is_member = raft.read(|state| state.node_of(&caller).is_some_and(|node| node.id == request.node.id));
     if is_member && !request.is_rehearsal && !transport.is_met(caller, request.incarnation) {
-        // After a restart of the node, its new process responds or none does: connections to the earlier process are
-        // dead.
-        let running = raft.process_of(caller).await;
+        let running = running_process(raft, transport, caller, request.incarnation).await;
         if running.is_some_and(|process| process != request.incarnation) {
             let Node { id: node, addresses: refused, .. } = request.node;
             let answering = raft.read(|state| state.nodes.get(&node).map(|node| node.addresses.clone()));
@@ -370,6 +394,38 @@ mod tests {
         let (conflict, _) = last_key_conflict(member.id()).unwrap();
         assert_eq!(conflict, KeyConflict { node: known.id, answering: known.addresses, refused });
         running.close().await;
+        member.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replaced_process_returns_only_when_its_successor_stays_silent() {
+        let dir = tempfile::tempdir().unwrap();
+        let (member, copy) = (testing::transport().await, testing::transport().await);
+        let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
+        let known = Node { addresses: copy.address().addresses, ..node(copy.id()) };
+        let cluster = testing::create_cluster(&raft, known.clone()).await;
+        // The copy runs on a busy host, and answers later than a restarted node is expected to.
+        let answering = Arc::new(testing::single_leader(&dir.path().join("copy"), &copy).await.handler());
+        let slow = blixard_transport::handler(move |connection| {
+            let answering = answering.clone();
+            async move {
+                tokio::time::sleep(SUCCESSOR_TIMEOUT / 4).await;
+                drop(answering.accept(connection).await);
+            }
+        });
+        copy.access().add_members([member.id()]);
+        copy.serve(vec![(Protocol::Raft, slow)]);
+        member.learn(&copy.address());
+
+        let incarnation = copy.incarnation().wrapping_add(1);
+        member.met(copy.id(), incarnation);
+        member.met(copy.id(), copy.incarnation());
+        let request =
+            JoinRequest { cluster, node: known, incarnation, secret: None, is_blank: false, is_rehearsal: false };
+        assert_eq!(decide(&raft, &member, request.clone(), copy.id()).await, JoinAnswer::InUse);
+
+        copy.close().await;
+        assert!(matches!(decide(&raft, &member, request, copy.id()).await, JoinAnswer::Admitted { .. }));
         member.close().await;
     }
 
