@@ -19,8 +19,11 @@ use blixard_transport::PeerAddress;
 pub const HTTP_PORT_OFFSET: u16 = 1000;
 /// Timeout of one request for the facts.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time for retries while the node is busy, and the limits of the backoff between them.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time for retries while the node's host accepts connections, and the node does not respond.
+const SILENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time for retries while the node closes connections, which shows that it runs.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Limits of the backoff between the retries.
 const RETRY_WAIT_MIN: Duration = Duration::from_millis(20);
 const RETRY_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Largest accepted response. Valid responses are smaller.
@@ -110,12 +113,12 @@ pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
     let mut failures = 0;
     loop {
         let answer = tokio::time::timeout(FETCH_TIMEOUT, exchange()).await;
-        let is_busy = match &answer {
-            Ok(answer) => answer.as_ref().is_err_and(closed_without_response),
+        let may_retry = match &answer {
+            Ok(answer) => answer.as_ref().is_err_and(closed_without_response) && begin.elapsed() < BUSY_TIMEOUT,
             // A host that accepts the connection is up. It or this host is only slow.
-            Err(_) => has_connected.load(Ordering::Relaxed),
+            Err(_) => has_connected.load(Ordering::Relaxed) && begin.elapsed() < SILENT_TIMEOUT,
         };
-        if !is_busy || begin.elapsed() >= BUSY_TIMEOUT {
+        if !may_retry {
             let timed_out = |_| Err(anyhow::anyhow!("no answer within {} s", begin.elapsed().as_secs()));
             return answer.unwrap_or_else(timed_out).with_context(|| format!("request {url}"));
         }
@@ -144,5 +147,23 @@ mod tests {
         });
         let error = format!("{:#}", fetch(&peer).await.unwrap_err());
         assert!(error.ends_with(": second"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_node_that_closes_connections_for_twelve_seconds_is_still_asked() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer = format!("127.0.0.1:{}", listener.local_addr().unwrap().port() - HTTP_PORT_OFFSET);
+        let busy_until = Instant::now() + Duration::from_secs(12);
+        tokio::spawn(async move {
+            while Instant::now() < busy_until {
+                drop(listener.accept().await.unwrap());
+            }
+            let (mut last, _) = listener.accept().await.unwrap();
+            last.read_exact(&mut [0; 4]).await.unwrap();
+            last.write_all(b"HTTP/1.1 503 Busy\r\ncontent-length: 4\r\n\r\nlast").await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        let error = format!("{:#}", fetch(&peer).await.unwrap_err());
+        assert!(error.ends_with(": last"), "{error}");
     }
 }
