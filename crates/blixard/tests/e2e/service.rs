@@ -188,11 +188,16 @@ fn a_hundred_commands_wait_for_their_vms_at_the_same_time() {
         let mut command = cluster.env.command(&["vm", "create", &name, "--image", "disk", "--node", "2"]);
         command.args(["--addr", cluster.address(1)]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     };
-    let mut commands: Vec<Child> = (0..100).map(create).collect();
+    let mut commands: Vec<Child> = Vec::new();
     let has_ended = |command: &mut Child| command.try_wait().unwrap().is_some();
-    eventually("all vms", || {
-        (commands.iter_mut().any(has_ended) || cluster.ask(1, &["vm", "list"])?.as_array()?.len() == 100).then_some(())
-    });
+    // The commands start in groups. All at once, they would leave the node a hundredth of this host's CPU time.
+    while commands.len() < 100 && !commands.iter_mut().any(has_ended) {
+        commands.extend((commands.len()..).take(10).map(create));
+        eventually("the vms of all commands", || {
+            let has_all_vms = cluster.ask(1, &["vm", "list"])?.as_array()?.len() == commands.len();
+            (has_all_vms || commands.iter_mut().any(has_ended)).then_some(())
+        });
+    }
     let mut errors = Vec::new();
     for mut command in commands {
         let is_waiting = !has_ended(&mut command);
