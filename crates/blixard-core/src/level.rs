@@ -15,7 +15,7 @@ use crate::Node;
 pub const LEVEL_LABEL: &str = "feature-level";
 
 /// First release of each level, from level 1.
-const FIRST_RELEASES: [Release; 2] = [Release([0, 1, 0]), Release([0, 2, 0])];
+const FIRST_RELEASES: [Release; 3] = [Release([0, 1, 0]), Release([0, 2, 0]), Release([0, 3, 0])];
 
 /// Major, minor and patch number of a release. Later releases are greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +55,8 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// Level of release 0.2.0, which brings format 2 of commands and snapshots, and changes of vms.
     pub const SECOND: Self = Self(2);
+    /// Level of release 0.3.0, which brings definitions of VMs.
+    pub const THIRD: Self = Self(3);
     /// Highest level that this release can read.
     pub const LATEST: Self = Self(FIRST_RELEASES.len() as u8);
 
