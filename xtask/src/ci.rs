@@ -149,6 +149,12 @@ const STAGES: &[&[Step]] = &[
         depth: Depth::Deep,
     }],
     &[Step {
+        name: "tutorial",
+        run: |_, _| scenarios::tutorial::run(None),
+        advice: "run `cargo xtask tutorial`; it shows the command of docs/tutorial.md that fails, and each node's log",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "service",
         run: |_, _| service::run(service::RELEASE),
         advice: "run `cargo xtask service`; it shows the check that fails, and the status of the unit",

@@ -85,6 +85,12 @@ enum Task {
     Boot,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
     Access,
+    /// Run the commands of docs/tutorial.md on three hosts and a laptop, made of namespaces. Needs root and Debian.
+    Tutorial {
+        /// Package this build of blixard. Without it, a development build is made.
+        #[arg(long, value_name = "FILE")]
+        program: Option<PathBuf>,
+    },
     /// Test the package under systemd in a Debian guest: installation, upgrade, reboot, removal and purge. Needs root.
     Service {
         /// Debian release of the guest.
@@ -97,7 +103,7 @@ enum Task {
     /// missing tools.
     Ci {
         /// Also search for rare failures: hundreds of simulated clusters, all planted bugs, libFuzzer, schemathesis,
-        /// the package, an upgrade from release 0.1.0, a Debian guest, and long series of kills.
+        /// the package, the tutorial, an upgrade from release 0.1.0, a Debian guest, and long series of kills.
         #[arg(long)]
         deep: bool,
     },
@@ -123,6 +129,7 @@ fn main() -> ExitCode {
         Task::Grafana => grafana::run(),
         Task::Boot => scenarios::boot(),
         Task::Access => scenarios::access(),
+        Task::Tutorial { program } => scenarios::tutorial::run(program),
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),

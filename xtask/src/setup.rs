@@ -118,8 +118,11 @@ pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk,
 /// Tools for the tasks `boot` and `access`.
 pub const SCENARIOS: &[Tool] =
     &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
+/// Tools for the task `tutorial`.
+pub const TUTORIAL: &[Tool] =
+    &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Nft, Tool::Gzip, Tool::Dpkg, Tool::Binutils];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS];
+pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, TUTORIAL];
 
 impl Tool {
     /// Returns the program's name on the PATH.

@@ -3,6 +3,10 @@
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
 //! `prelude.sh` starts local servers under the names of Debian's.
+//!
+//! [`tutorial`] needs several hosts, and takes its commands from the page that it tests.
+
+pub mod tutorial;
 
 use crate::cluster::{self, Profile};
 use crate::guest::{self, cloud};
