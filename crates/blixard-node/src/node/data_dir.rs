@@ -1,25 +1,6 @@
 //! Data directory: identity and cluster of this node, and the lock that excludes a second process.
 //!
-//! ```text
-//! node.key                    the node's secret key
-//! cluster.key                 the cluster's secret key, on the node that created it
-//! node.json                   this node's number and cluster
-//! bootstrap.json              last known nodes behind each configured peer
-//! members.json                last known members
-//! capacity.json               disk space that was measured at the first start
-//! transfers.json              operators' settings of transfers: limits, pauses, requests
-//! shares.json                 files and folders that this node shares
-//! pulls.json                  images that are being pulled from other clusters
-//! node-<id>-registry.json     addresses by which tools on this host find the node
-//! raft/                       log and state
-//! images/                     blobs
-//! documents/                  replicated documents
-//! vms/                        one folder per vm
-//! lazy/                       disks that are served while their images are transferred
-//! logs/                       log lines of the node and its guests
-//! history/                    figures of the last two days
-//! lock                        lock of the running process
-//! ```
+//! `docs/files.md` lists its files.
 
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};

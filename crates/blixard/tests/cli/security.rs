@@ -1,5 +1,7 @@
-//! Checks docs/security.md against the files of a node, its public HTTP endpoint, and the limits in the code.
+//! Checks docs/security.md and docs/files.md against the files of a node, its public HTTP endpoint, and the limits in
+//! the code.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -9,13 +11,10 @@ use crate::test_node::{TestEnv, eventually};
 /// Crates for tests. Their constants are not limits of the product.
 const TEST_CRATES: [&str; 2] = ["blixard-lab", "blixard-simulator"];
 
-fn document() -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/security.md")).unwrap()
-}
-
-/// Returns the cells of the table whose first head cell is `head`.
-fn table(head: &str) -> Vec<Vec<String>> {
-    let document = document();
+/// Returns the cells of a page's table whose first head cell is `head`.
+fn table(page: &str, head: &str) -> Vec<Vec<String>> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
+    let document = std::fs::read_to_string(path).unwrap();
     let begin = document.find(&format!("| {head} |")).unwrap_or_else(|| panic!("there is no table of {head}"));
     let rows = document[begin..].lines().skip(2).take_while(|line| line.starts_with('|'));
     rows.map(|line| line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()).collect()
@@ -39,6 +38,25 @@ fn open_files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// Compares a table of docs/files.md with a folder. A row about a file that the test has not caused must have a name
+/// that the code contains.
+fn check_files(head: &str, folder: &Path, code: &str) {
+    let row = |cells: Vec<String>| (word(&cells[0]).replace("<id>", "1"), word(&cells[1]).to_owned());
+    let mut modes: BTreeMap<String, String> = table("files.md", head).into_iter().map(row).collect();
+    for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        // A file that the node is replacing has another name for a moment.
+        let Some(meta) = entry.metadata().ok().filter(|_| !name.contains(".fresh-")) else { continue };
+        let mode = modes.remove(&name).unwrap_or_else(|| panic!("docs/files.md lacks {name} {head}"));
+        if mode != "by umask" {
+            assert_eq!(format!("{:o}", meta.mode() & 0o777), mode, "the mode of {name} {head}");
+        }
+    }
+    for name in modes.keys() {
+        assert!(code.contains(&format!("\"{name}\"")), "there is no {name} {head}");
+    }
+}
+
 #[test]
 fn file_modes_are_those_in_the_document() {
     let env = TestEnv::new();
@@ -53,15 +71,9 @@ fn file_modes_are_those_in_the_document() {
     env.run(&create).ends_with(0);
     env.run(&["share", &secret, "--name", "hidden-share"]).ends_with(0);
 
-    for (head, folder) in [("in the data directory", "data"), ("in the state folder", "state")] {
-        let rows = table(head);
-        assert!(rows.len() > 1, "{rows:?}");
-        for row in rows {
-            let path = env.path(folder).join(word(&row[0]));
-            let mode = path.symlink_metadata().unwrap_or_else(|error| panic!("{}: {error}", path.display())).mode();
-            assert_eq!(format!("{:o}", mode & 0o777), word(&row[1]), "the mode of {}", path.display());
-        }
-    }
+    let code = product_code();
+    check_files("in the data directory", &env.path("data"), &code);
+    check_files("in the state folder", &env.path("state"), &code);
     let open: Vec<_> = open_files(&env.path("data")).into_iter().chain(open_files(&env.path("state"))).collect();
     // Files that other users can read must be empty.
     for path in &open {
@@ -112,8 +124,8 @@ fn amounts(cell: &str) -> Vec<String> {
         .collect()
 }
 
-#[test]
-fn documented_limits_are_those_in_the_code() {
+/// Returns the source of all crates of the product.
+fn product_code() -> String {
     let mut code = String::new();
     for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("..")).unwrap() {
         let entry = entry.unwrap();
@@ -121,12 +133,18 @@ fn documented_limits_are_those_in_the_code() {
             sources(&entry.path().join("src"), &mut code);
         }
     }
+    code
+}
+
+#[test]
+fn documented_limits_are_those_in_the_code() {
+    let code = product_code();
     let constants: Vec<(&str, &str)> = code
         .lines()
         .filter_map(|line| line.split_once("const ")?.1.strip_suffix(';')?.split_once(" = "))
         .filter_map(|(name, value)| Some((name.split_once(':')?.0, value)))
         .collect();
-    let rows = table("what");
+    let rows = table("security.md", "what");
     assert!(rows.len() > 10, "{rows:?}");
     for row in rows {
         let names: Vec<&str> = row[2].split(", ").map(word).collect();
