@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "tidy/protocols.rs"]
+mod protocols;
+
 use std::fs;
 use std::path::Path;
 use xtask::tidy::{self, Finding};

@@ -14,6 +14,7 @@ mod lexer;
 mod licences;
 mod modules;
 mod paths;
+mod protocols;
 mod purity;
 mod shape;
 mod tree;
@@ -60,6 +61,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
         shape::check,
         documents::check,
         formats::check,
+        protocols::check,
     ];
     for rule in rules {
         findings.extend(rule(&tree)?);
