@@ -5,6 +5,8 @@
 
 #[path = "tidy/protocols.rs"]
 mod protocols;
+#[path = "tidy/vocabulary.rs"]
+mod vocabulary;
 
 use std::fs;
 use std::path::Path;

@@ -18,6 +18,7 @@ mod protocols;
 mod purity;
 mod shape;
 mod tree;
+mod vocabulary;
 
 use anyhow::{Result, bail};
 use std::fmt;
@@ -62,6 +63,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
         documents::check,
         formats::check,
         protocols::check,
+        vocabulary::check,
     ];
     for rule in rules {
         findings.extend(rule(&tree)?);
