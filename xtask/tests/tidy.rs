@@ -3,6 +3,11 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "tidy/protocols.rs"]
+mod protocols;
+#[path = "tidy/vocabulary.rs"]
+mod vocabulary;
+
 use std::fs;
 use std::path::Path;
 use xtask::tidy::{self, Finding};

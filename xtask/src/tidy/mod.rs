@@ -14,9 +14,11 @@ mod lexer;
 mod licences;
 mod modules;
 mod paths;
+mod protocols;
 mod purity;
 mod shape;
 mod tree;
+mod vocabulary;
 
 use anyhow::{Result, bail};
 use std::fmt;
@@ -60,6 +62,8 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
         shape::check,
         documents::check,
         formats::check,
+        protocols::check,
+        vocabulary::check,
     ];
     for rule in rules {
         findings.extend(rule(&tree)?);
