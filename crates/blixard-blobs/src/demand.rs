@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::store::Reading;
 use super::tree::{GROUP_BYTES, whole_groups};
 use super::{BlobError, Images};
-use blixard_runtime::tasks::{Tied, spawn_tied};
+use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 
 /// Bytes requested around a read whose content is missing. Guests tend to read nearby next, and each request costs a
 /// round trip.
@@ -138,7 +138,7 @@ pub struct PartialBlob {
     images: Images,
     part: Part,
     present: watch::Receiver<ChunkRanges>,
-    _observer: Tied,
+    _observer: TaskGuard,
 }
 
 impl Images {

@@ -61,9 +61,9 @@ use anyhow::Context;
 use blixard_core::{BlobHash, EndpointId, Manifest, Part};
 
 use blixard_runtime::metrics::Counters;
-use blixard_runtime::tasks::{Tied, blocking, spawn_tied};
+use blixard_runtime::tasks::{TaskGuard, blocking, spawn_tied};
 use blixard_transport::{Connection, Handler, Transport};
-use plan::Why;
+use plan::Urgency;
 
 pub use cache_max::CacheMax;
 pub use demand::{PartialBlob, PriorityGuard};
@@ -119,7 +119,7 @@ pub struct Images {
 struct Inner {
     store: Store,
     transport: Transport,
-    _collector: Tied,
+    _collector: TaskGuard,
     peer_scores: PeerScores,
     limits: Limits,
     demands: Demands,
@@ -153,7 +153,7 @@ impl Images {
         let (peer_scores, limits) = (PeerScores::default(), Limits::none());
         let (demands, pending) = (Demands::new(), PendingFetches::default());
         let received_by_reason = Counters::default();
-        Why::ALL.iter().for_each(|why| drop(received_by_reason.get_or_create(&why.label())));
+        Urgency::ALL.iter().for_each(|why| drop(received_by_reason.get_or_create(&why.label())));
         let _collector = spawn_tied(collect(store.clone()));
         let inner = Inner {
             store,

@@ -17,7 +17,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::holders::{Source, SourceFailure, SourceFault};
-use super::plan::{Order, Why};
+use super::plan::{Order, Urgency};
 use super::tree::touched_groups;
 use super::workers::{Failure, Job, STALL_TIMEOUT};
 use super::write_queue::{WAITING_BYTES_MAX, WriteQueue};
@@ -209,7 +209,7 @@ fn failure(source: &Source, error: &DecodeError) -> SourceFailure {
 struct OrderProgress<'a> {
     job: &'a Job,
     order: u64,
-    why: Why,
+    why: Urgency,
     is_asked: bool,
     write_queue: &'a WriteQueue,
     /// Content that was read and may not be in the store yet. Each entry has a mark of the write queue, and the number
@@ -234,7 +234,7 @@ impl OrderProgress<'_> {
         self.read_bytes += leaf.data.len() as u64;
         let mark = self.write_queue.push(item);
         self.unstored.push_back((mark, self.read_bytes));
-        if self.why == Why::Waited {
+        if self.why == Urgency::Waited {
             self.write_queue.write_up_to(mark);
         }
         let stored = self.write_queue.wait_for(mark.saturating_sub(WAITING_BYTES_MAX)).await?;

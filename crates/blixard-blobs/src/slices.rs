@@ -35,7 +35,7 @@ mod tests {
     use blixard_core::BlobHash;
     use iroh_blobs::protocol::GetRequest;
 
-    use super::super::plan::Why;
+    use super::super::plan::Urgency;
     use super::super::tree::union;
     use super::*;
 
@@ -43,8 +43,13 @@ mod tests {
     fn slices_respect_the_limit_and_cover_the_order() {
         const KIB: u64 = 1024;
         let missing = ChunkRanges::bytes(32 * KIB..96 * KIB) | ChunkRanges::bytes(160 * KIB..300 * KIB + 7);
-        let all =
-            Order { number: 1, hash: BlobHash([1; 32]), blob_bytes: 300 * KIB + 7, ranges: missing, why: Why::Rest };
+        let all = Order {
+            number: 1,
+            hash: BlobHash([1; 32]),
+            blob_bytes: 300 * KIB + 7,
+            ranges: missing,
+            why: Urgency::Rest,
+        };
         let cut = |bytes_max| {
             let mut rest = all.clone();
             std::iter::from_fn(|| rest.take_slice(bytes_max)).collect::<Vec<_>>()

@@ -26,7 +26,7 @@ pub struct Elapsed;
 
 /// Task that ends when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Tied(#[expect(dead_code, reason = "its drop ends the task")] oneshot::Sender<()>);
+pub(crate) struct TaskGuard(#[expect(dead_code, reason = "its drop ends the task")] oneshot::Sender<()>);
 
 /// Everything outside of this crate that the progress of a member depends on, except its disk and its network.
 pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync + 'static {
@@ -109,7 +109,7 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
 }
 
 /// Starts a task that ends when the returned value is dropped.
-pub(crate) fn spawn_tied<E: Environment>(task: impl Future<Output = ()> + Send + 'static) -> Tied {
+pub(crate) fn spawn_tied<E: Environment>(task: impl Future<Output = ()> + Send + 'static) -> TaskGuard {
     let (tie, untied) = oneshot::channel::<()>();
     E::spawn(async move {
         tokio::select! {
@@ -118,7 +118,7 @@ pub(crate) fn spawn_tied<E: Environment>(task: impl Future<Output = ()> + Send +
             () = task => {}
         }
     });
-    Tied(tie)
+    TaskGuard(tie)
 }
 
 /// An encoded [`blixard_core::Command`] in the log. Replicas store the bytes unchanged and decode them when they
@@ -135,7 +135,7 @@ impl fmt::Display for Logged {
 
 /// Result of applying an entry. Only commands have an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer(pub Option<blixard_core::Outcome>);
+pub struct ApplyResponse(pub Option<blixard_core::Outcome>);
 
 /// Types of openraft's group in an [`Environment`]. Only the runtime depends on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -143,7 +143,7 @@ pub struct Group<E>(PhantomData<E>);
 
 impl<E: Environment> RaftTypeConfig for Group<E> {
     type D = Logged;
-    type R = Answer;
+    type R = ApplyResponse;
     type NodeId = u64;
     type Node = BasicNode;
     type Term = u64;

@@ -52,8 +52,11 @@ use tokio::sync::watch;
 use tracing::{Instrument, info_span};
 
 pub use applied::AppliedWatch;
+// Name of release 0.2.0.
+#[doc(hidden)]
+pub use environment::ApplyResponse as Answer;
 pub use environment::{
-    Answer, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta, StoredMembership, Vote,
+    ApplyResponse, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta, StoredMembership, Vote,
 };
 use fence::Fence;
 pub use files::prepare;

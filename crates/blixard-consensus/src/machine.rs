@@ -18,7 +18,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use tracing::info_span;
 
 use super::applied::{Applied, AppliedWatch};
-use super::environment::{Answer, Environment, Group, LogId, Snapshot, SnapshotMeta, StoredMembership};
+use super::environment::{ApplyResponse, Environment, Group, LogId, Snapshot, SnapshotMeta, StoredMembership};
 use super::files::{begin_write, storage_error};
 
 const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshot");
@@ -213,7 +213,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         let _no_encoding = self.encoding.lock().await;
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
-            let mut answer = Answer(None);
+            let mut answer = ApplyResponse(None);
             {
                 let mut state = self.state.write().expect("a panic while applying stops the node");
                 let mut progress = self.progress.write().expect("no holder of this lock panics");
@@ -225,7 +225,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
                             io::Error::other(format!("failed to decode the command at log index {index}: {error}"))
                         })?;
                         let apply = || info_span!(target: trace::TARGET, "apply", index);
-                        answer = Answer(Some(trace::under(logged.1, apply).in_scope(|| state.apply(&command))));
+                        answer = ApplyResponse(Some(trace::under(logged.1, apply).in_scope(|| state.apply(&command))));
                         self.store_trace(&command.change, logged.1);
                     }
                     EntryPayload::Membership(membership) => {

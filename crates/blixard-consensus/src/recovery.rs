@@ -17,8 +17,14 @@ use super::files::{LOG_FILE, storage_error};
 use super::log::{self, Rewrite};
 
 impl<E: Environment> Raft<E> {
-    /// Reports this node's log and voters, by which a recovery compares the nodes.
+    // Name of release 0.2.0.
+    #[doc(hidden)]
     pub fn standing(&self) -> LogStatus {
+        self.log_status()
+    }
+
+    /// Reports this node's log and voters, by which a recovery compares the nodes.
+    pub fn log_status(&self) -> LogStatus {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let sets = metrics.membership_config.membership().get_joint_config().iter();

@@ -2,7 +2,7 @@
 //!
 //! It is part of the state, so every node has all of it, no node can change it alone, and it is bounded. Consequences
 //! of a write are left out: the leader's decisions and the agents' reports come every few seconds and would evict the
-//! users' writes. Rejected requests to join are also left out, because a stranger can send any number of them. No entry
+//! users' writes. Rejected requests to join are also left out, because any key can send any number of them. No entry
 //! contains a secret or the input of a guest, only names, ids and numbers.
 
 use std::collections::VecDeque;

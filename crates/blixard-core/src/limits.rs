@@ -354,9 +354,9 @@ pub(crate) fn prefetch_reason(reason: &PrefetchReason) -> Checked {
 }
 
 /// Checks a node's report of an operation that it performed for a client.
-pub(crate) fn recorded_operation(deed: AuditOperation, object: &str) -> Checked {
-    if !deed.is_of_one_node() {
-        return invalid(format!("to {deed} is not a matter of one node"));
+pub(crate) fn recorded_operation(operation: AuditOperation, object: &str) -> Checked {
+    if !operation.is_of_one_node() {
+        return invalid(format!("to {operation} is not a matter of one node"));
     }
     word("what a deed is about", object, OBJECT_CHARS_MAX)
 }

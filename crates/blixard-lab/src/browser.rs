@@ -19,7 +19,7 @@ const START_POLL: Duration = Duration::from_millis(20);
 
 /// Answer of an HTTP server.
 #[derive(Debug)]
-pub struct Answer {
+pub struct BrowserResponse {
     /// Its status code.
     pub status: u16,
     head: String,
@@ -27,7 +27,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl BrowserResponse {
     /// Returns the value of a header.
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
@@ -49,7 +49,7 @@ pub fn connect(address: &str) -> Result<TcpStream> {
 ///
 /// # Errors
 /// When the server sends no answer.
-pub fn request(mut stream: impl Read + Write, line: &str, headers: &[&str], body: &str) -> Result<Answer> {
+pub fn request(mut stream: impl Read + Write, line: &str, headers: &[&str], body: &str) -> Result<BrowserResponse> {
     let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
     stream.write_all(format!("{line} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
     let (mut stream, mut head) = (BufReader::new(stream), String::new());
@@ -57,7 +57,7 @@ pub fn request(mut stream: impl Read + Write, line: &str, headers: &[&str], body
         ensure!(stream.read_line(&mut head)? > 0, "the answer to {line} ends after {head:?}");
     }
     let status = head.split(' ').nth(1).context("the answer has no status")?.parse()?;
-    let mut answer = Answer { status, head, body: String::new() };
+    let mut answer = BrowserResponse { status, head, body: String::new() };
     let length = answer.header("content-length").map_or(Ok(0), str::parse)?;
     stream.take(length).read_to_string(&mut answer.body)?;
     Ok(answer)

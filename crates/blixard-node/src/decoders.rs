@@ -144,7 +144,7 @@ pub fn hop_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes a member's list of the nodes that it reaches.
 pub fn hop_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    hop::Answer::decode(bytes).map(|answer| postcard(&answer)).map_err(message)
+    hop::ReachResponse::decode(bytes).map(|answer| postcard(&answer)).map_err(message)
 }
 
 /// Decodes a stream of forwarded packets.
@@ -164,7 +164,7 @@ pub fn document_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes the answer of another cluster's node about a document.
 pub fn document_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let answer = documents::Answer::decode(bytes).ok_or("not an answer about a shared document")?;
+    let answer = documents::DocumentResponse::decode(bytes).ok_or("not an answer about a shared document")?;
     Ok(answer.encode())
 }
 

@@ -12,17 +12,21 @@ pub const BULK_THREAD: &str = "bulk";
 
 /// Task that is aborted when this value is dropped.
 #[derive(Debug)]
-pub struct Tied(tokio::task::JoinHandle<()>);
+pub struct TaskGuard(tokio::task::JoinHandle<()>);
 
-impl Drop for Tied {
+// Name of release 0.2.0.
+#[doc(hidden)]
+pub use TaskGuard as Tied;
+
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// Starts a task that is aborted when the returned value is dropped.
-pub fn spawn_tied(task: impl Future<Output = ()> + Send + 'static) -> Tied {
-    Tied(tokio::spawn(task))
+pub fn spawn_tied(task: impl Future<Output = ()> + Send + 'static) -> TaskGuard {
+    TaskGuard(tokio::spawn(task))
 }
 
 /// Returns the runtime for transfers of images and shares, which has one thread per processor. Consensus and the API

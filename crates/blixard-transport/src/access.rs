@@ -187,16 +187,20 @@ mod tests {
 
     #[test]
     fn relays_admit_known_keys_and_valid_passes() {
-        let (member, client, stranger) = (EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32]));
+        let (member, client, unknown_key) = (EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32]));
         let access = AccessList::default();
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);
         access.set_passes([("good".to_owned(), None), ("over".to_owned(), Some(UnixMs(1)))]);
         let relayed = |key, pass| access.refuse_relaying(key, pass).is_none();
-        assert!(relayed(&member, None) && relayed(&client, None) && !relayed(&stranger, None));
-        assert!(relayed(&stranger, Some("good")) && !relayed(&stranger, Some("over")) && !relayed(&stranger, Some("")));
+        assert!(relayed(&member, None) && relayed(&client, None) && !relayed(&unknown_key, None));
+        assert!(
+            relayed(&unknown_key, Some("good"))
+                && !relayed(&unknown_key, Some("over"))
+                && !relayed(&unknown_key, Some(""))
+        );
         access.set_passes([]);
-        assert!(!relayed(&stranger, Some("good")));
+        assert!(!relayed(&unknown_key, Some("good")));
     }
 
     #[test]
@@ -212,7 +216,7 @@ mod tests {
 
     #[test]
     fn unknown_keys_may_use_only_protocols_that_check_a_secret() {
-        let (member, client, stranger) = (EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32]));
+        let (member, client, unknown_key) = (EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32]));
         let access = AccessList::default();
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);
@@ -220,12 +224,12 @@ mod tests {
         let for_members =
             [Protocol::Raft, Protocol::Peer, Protocol::Hop, Protocol::Blobs, Protocol::Documents, Protocol::Values];
         for protocol in for_members {
-            assert!(allowed(&member, protocol) && !allowed(&client, protocol) && !allowed(&stranger, protocol));
+            assert!(allowed(&member, protocol) && !allowed(&client, protocol) && !allowed(&unknown_key, protocol));
         }
-        assert!(allowed(&client, Protocol::Api) && !allowed(&stranger, Protocol::Api));
+        assert!(allowed(&client, Protocol::Api) && !allowed(&unknown_key, Protocol::Api));
         assert!(!allowed(&member, Protocol::Api), "a node key gives no access to the control API");
         for protocol in [Protocol::Join, Protocol::Share, Protocol::SharedDocuments, Protocol::Published] {
-            assert!(allowed(&stranger, protocol));
+            assert!(allowed(&unknown_key, protocol));
         }
         assert!(access.refuse(&member, b"other/1").is_some());
     }

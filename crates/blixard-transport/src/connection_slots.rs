@@ -1,4 +1,4 @@
-//! Limits for open connections: of one key, and of all strangers or all clients together.
+//! Limits for open connections: of one key, and of all unknown peers or all clients together.
 //!
 //! Strangers can create any number of keys, so they share a fixed number of connections. Members and clients have
 //! known keys, so one that opens too many connections takes none from the others.
@@ -13,20 +13,20 @@ use super::Protocol;
 /// Code that closes a connection above a limit.
 pub const BUSY: u32 = 429;
 
-/// Maximum connections of all strangers for one protocol. A stranger has to send its request within seconds. While it
+/// Maximum connections of all unknown keys for one protocol. Such a peer must send its request within seconds. While it
 /// fetches shared content, it stays connected as long as that takes.
-const STRANGERS_MAX: usize = 256;
-/// Maximum connections of one stranger's key for one protocol. A joining node needs one, and may have left another
+const UNKNOWN_KEYS_MAX: usize = 256;
+/// Maximum connections of one unknown key for one protocol. A joining node needs one, and may have left another
 /// before a restart.
-const CONNECTIONS_A_STRANGER_MAX: usize = 4;
+const CONNECTIONS_PER_UNKNOWN_KEY_MAX: usize = 4;
 /// Maximum connections of all clients. Each running command has one.
 const CLIENTS_MAX: usize = 1024;
 /// Maximum connections of one client, which limits the concurrent commands of a script. Each may hold 2.5 MB of
 /// answers for a reader that reads nothing.
-const CONNECTIONS_A_CLIENT_MAX: usize = 128;
+const CONNECTIONS_PER_CLIENT_MAX: usize = 128;
 /// Maximum connections of one member for one protocol. It needs one, but connections of a dead process remain until
 /// they time out.
-const CONNECTIONS_A_MEMBER_MAX: usize = 64;
+const CONNECTIONS_PER_MEMBER_MAX: usize = 64;
 
 /// Protocol and key of a connection, and true if it counts towards the limit for all keys together.
 type Counted = (Protocol, EndpointId, bool);
@@ -53,17 +53,17 @@ impl ConnectionSlots {
         is_member: bool,
     ) -> Result<ConnectionSlot, &'static str> {
         let (a_key_max, all_max) = match protocol {
-            Protocol::Join if is_member => (CONNECTIONS_A_MEMBER_MAX, usize::MAX),
+            Protocol::Join if is_member => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
             Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published => {
-                (CONNECTIONS_A_STRANGER_MAX, STRANGERS_MAX)
+                (CONNECTIONS_PER_UNKNOWN_KEY_MAX, UNKNOWN_KEYS_MAX)
             }
-            Protocol::Api => (CONNECTIONS_A_CLIENT_MAX, CLIENTS_MAX),
+            Protocol::Api => (CONNECTIONS_PER_CLIENT_MAX, CLIENTS_MAX),
             Protocol::Raft
             | Protocol::Peer
             | Protocol::Hop
             | Protocol::Blobs
             | Protocol::Documents
-            | Protocol::Values => (CONNECTIONS_A_MEMBER_MAX, usize::MAX),
+            | Protocol::Values => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
         };
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let of = (protocol, key, all_max < usize::MAX);
@@ -108,12 +108,12 @@ mod tests {
     #[test]
     fn connections_of_unknown_keys_do_not_block_members_and_clients() {
         let slots = ConnectionSlots::default();
-        let strangers: Vec<ConnectionSlot> =
-            (0..STRANGERS_MAX).map(|n| slots.take(Protocol::Join, key(n), false).unwrap()).collect();
+        let unknown_keys: Vec<ConnectionSlot> =
+            (0..UNKNOWN_KEYS_MAX).map(|n| slots.take(Protocol::Join, key(n), false).unwrap()).collect();
         assert!(slots.take(Protocol::Join, key(9_999), false).unwrap_err().contains("at this node"));
         let _member = slots.take(Protocol::Join, key(10_000), true).unwrap();
         let _client = slots.take(Protocol::Api, key(0), false).unwrap();
-        drop(strangers);
+        drop(unknown_keys);
         assert!(slots.take(Protocol::Join, key(9_999), false).is_ok());
     }
 
@@ -121,7 +121,7 @@ mod tests {
     fn connections_of_members_do_not_block_unknown_keys() {
         let slots = ConnectionSlots::default();
         let _members: Vec<ConnectionSlot> =
-            (0..STRANGERS_MAX).map(|n| slots.take(Protocol::Join, key(n), true).unwrap()).collect();
+            (0..UNKNOWN_KEYS_MAX).map(|n| slots.take(Protocol::Join, key(n), true).unwrap()).collect();
         assert!(slots.take(Protocol::Join, key(9_999), false).is_ok());
     }
 

@@ -102,7 +102,7 @@ async fn handshake(
         async { Ok::<_, DialError>(endpoint.connect_with_opts(address, protocol.alpn(), options).await?.await?) };
     let reason = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => {
-            // This endpoint chose the peer, so the peer may send more than a stranger.
+            // This endpoint chose the peer, so the peer may send more than an unknown peer.
             connection.set_receive_window(quic_settings::RECEIVE_BYTES_MAX.into());
             return Ok(connection);
         }

@@ -117,7 +117,7 @@ impl Domain {
 }
 
 /// Returns the value of a node's TXT record, with as many addresses as fit. If the node has public addresses, the
-/// others are left out: strangers need not know them.
+/// others are left out: unknown peers need not know them.
 pub fn dns_record(cluster: ClusterId, mut node: PeerAddress) -> String {
     let is_public = |address: &SocketAddr| !is_private(address.ip());
     if node.addresses.iter().any(is_public) {

@@ -11,9 +11,9 @@ pub enum Protocol {
     Hop,
     /// The control API, for clients.
     Api,
-    /// Requests to join the cluster. Open to strangers: one request of limited size per connection.
+    /// Requests to join the cluster. Open to any key: one request of limited size per connection.
     Join,
-    /// Shared files, for peers that have a ticket. Open to strangers: requests of limited size, each with the secret
+    /// Shared files, for peers that have a ticket. Open to any key: requests of limited size, each with the secret
     /// of the ticket.
     Share,
     /// Image content, between members.
@@ -22,11 +22,11 @@ pub enum Protocol {
     Documents,
     /// Values of documents, between members.
     Values,
-    /// Documents of this cluster, for peers that have a ticket. Open to strangers: requests of limited size, each
+    /// Documents of this cluster, for peers that have a ticket. Open to any key: requests of limited size, each
     /// with the secret of the ticket.
     SharedDocuments,
     /// Content of images that this cluster publishes, for peers that have the ticket of its catalog. Open to
-    /// strangers, which first send the secret of the ticket.
+    /// unknown peers, which first send the secret of the ticket.
     Published,
 }
 

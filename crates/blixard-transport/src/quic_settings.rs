@@ -21,11 +21,11 @@ const BULK_ROUND_TRIP: Duration = Duration::from_millis(100);
 pub(super) const STREAMS_MAX: u32 = 1024;
 /// Maximum unread bytes of all streams of one connection: several times the maximum of one stream.
 pub(super) const RECEIVE_BYTES_MAX: u32 = 64 << 20;
-/// Maximum number of open streams on a connection before its key is checked. A stranger, whose key is neither a
+/// Maximum number of open streams on a connection before its key is checked. An unknown peer, whose key is neither a
 /// member's nor a client's, needs one.
-const STRANGER_STREAMS_MAX: u32 = 4;
+const UNKNOWN_KEY_STREAMS_MAX: u32 = 4;
 /// Maximum unread bytes on such a connection: more than one request to join.
-const STRANGER_RECEIVE_BYTES_MAX: u32 = 64 << 10;
+const UNKNOWN_KEY_RECEIVE_BYTES_MAX: u32 = 64 << 10;
 /// Maximum unread bytes on one client's connection. An upload is read as it arrives.
 pub(super) const CLIENT_RECEIVE_BYTES_MAX: u32 = 2 << 20;
 /// Maximum unacknowledged bytes on a connection that carries no bulk data: twice the maximum of one stream.
@@ -40,9 +40,9 @@ pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransp
         .default_path_keep_alive_interval(keep_alive)
         // A connection gets higher limits after its key is checked. No protocol uses datagrams or unidirectional
         // streams.
-        .max_concurrent_bidi_streams(VarInt::from_u32(STRANGER_STREAMS_MAX))
+        .max_concurrent_bidi_streams(VarInt::from_u32(UNKNOWN_KEY_STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .receive_window(VarInt::from_u32(STRANGER_RECEIVE_BYTES_MAX))
+        .receive_window(VarInt::from_u32(UNKNOWN_KEY_RECEIVE_BYTES_MAX))
         .datagram_receive_buffer_size(None)
         .congestion_controller_factory(Arc::new(ByDistance::default()))
 }

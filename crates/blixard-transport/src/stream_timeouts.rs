@@ -19,12 +19,12 @@ use super::{Connection, SendStream};
 const STALL_MAX: Duration = Duration::from_secs(30);
 /// Minimum rate of a request's body, after a start time of [`STALL_MAX`]. The slowest usable link is faster; a peer
 /// that sends single bytes is not.
-const BODY_BYTES_A_SECOND_MIN: u64 = 1024;
+const BODY_BYTES_PER_SECOND_MIN: u64 = 1024;
 /// Code that resets a stream whose reader is too slow.
 const TOO_SLOW: u32 = 408;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the request body arrives too slowly: send at least {BODY_BYTES_A_SECOND_MIN} bytes per second, and do not pause for {} s", STALL_MAX.as_secs())]
+#[error("the request body arrives too slowly: send at least {BODY_BYTES_PER_SECOND_MIN} bytes per second, and do not pause for {} s", STALL_MAX.as_secs())]
 struct TooSlow;
 
 /// The body of a request. It ends with an error when it arrives too slowly. Only time spent waiting for data counts.
@@ -43,7 +43,7 @@ impl TimedBody {
 
     /// Returns how much longer to wait for data.
     fn time_left(&self) -> Duration {
-        let earned = STALL_MAX + Duration::from_secs(self.received / BODY_BYTES_A_SECOND_MIN);
+        let earned = STALL_MAX + Duration::from_secs(self.received / BODY_BYTES_PER_SECOND_MIN);
         earned.saturating_sub(self.waited).min(STALL_MAX)
     }
 }

@@ -10,7 +10,7 @@ use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
 
 use super::super::demand::Ahead;
 use super::super::tree::{GROUP_BYTES, touched_groups};
-use super::piece::{CHUNK_BYTES, Order, State, Why};
+use super::piece::{CHUNK_BYTES, Order, State, Urgency};
 use super::source::{Source, Tier};
 use super::{Assigned, Plan};
 
@@ -91,7 +91,7 @@ impl Plan {
 
     /// Returns true if the rest must not be requested now, because a guest is booting.
     pub(super) fn is_rest_paused(&mut self, now_ms: u64) -> bool {
-        let is_reader_waiting = self.assigned.values().any(|assigned| assigned.why == Why::Waited);
+        let is_reader_waiting = self.assigned.values().any(|assigned| assigned.why == Urgency::Waited);
         self.demanded.pauses_rest(is_reader_waiting, now_ms)
     }
 
@@ -130,7 +130,7 @@ impl Plan {
                 break;
             }
         }
-        self.assign_gathered(id, gathered?, Why::Waited, now_ms)
+        self.assign_gathered(id, gathered?, Urgency::Waited, now_ms)
     }
 
     /// Order for a source with content that a reader is expected to need soon: the soonest range, and as much of what
@@ -153,7 +153,7 @@ impl Plan {
                 blob = gathered.pieces.first().map(|_| priority_range.blob);
             }
         }
-        self.assign_gathered(id, gathered, Why::Ahead, now_ms)
+        self.assign_gathered(id, gathered, Urgency::Ahead, now_ms)
     }
 
     /// Returns true if a reader waits for any content.
@@ -205,7 +205,7 @@ impl Plan {
         })
     }
 
-    fn assign_gathered(&mut self, id: EndpointId, gathered: Gathered, why: Why, now_ms: u64) -> Option<Order> {
+    fn assign_gathered(&mut self, id: EndpointId, gathered: Gathered, why: Urgency, now_ms: u64) -> Option<Order> {
         if gathered.pieces.is_empty() {
             return None;
         }

@@ -31,8 +31,8 @@ use iroh_blobs::protocol::ChunkRanges;
 
 use super::tree::{inside, whole_groups};
 use demanded::Demanded;
-pub(super) use piece::{Blob, Order, Why};
-use piece::{Has, PIECE_BYTES_MAX, Piece, State, bytes};
+pub(super) use piece::{Blob, Order, Urgency};
+use piece::{Coverage, PIECE_BYTES_MAX, Piece, State, bytes};
 use source::Source;
 pub(super) use source::Tier;
 
@@ -77,7 +77,7 @@ struct Assigned {
     blob: usize,
     pieces: Vec<usize>,
     ranges: ChunkRanges,
-    why: Why,
+    why: Urgency,
     bytes: u64,
     received_bytes: u64,
     since_ms: u64,
@@ -133,7 +133,7 @@ impl Plan {
     pub(super) fn leave(&mut self, source: EndpointId) {
         let Some(gone) = self.sources.remove(&source) else { return };
         for (piece, has) in self.pieces.iter_mut().zip(gone.has) {
-            if has == Has::All {
+            if has == Coverage::All {
                 piece.sources -= 1;
             }
         }
@@ -172,7 +172,7 @@ impl Plan {
         *held = more;
         for index in 0..self.pieces.len() {
             // A source loses nothing that it had, so complete pieces need no update.
-            if self.pieces[index].blob == blob && self.sources[&source].has[index] != Has::All {
+            if self.pieces[index].blob == blob && self.sources[&source].has[index] != Coverage::All {
                 self.update_source(source, index);
             }
         }
@@ -185,7 +185,7 @@ impl Plan {
     pub(super) fn has_plenty(&self, source: EndpointId, ms: u64) -> bool {
         let Some(source) = self.sources.get(&source).filter(|_| !self.has_waiting_reader()) else { return false };
         let Some(rate) = source.speed.rate() else { return false };
-        let free = self.pieces.iter().zip(&source.has).filter(|(piece, has)| **has == Has::All && piece.is_free());
+        let free = self.pieces.iter().zip(&source.has).filter(|(piece, has)| **has == Coverage::All && piece.is_free());
         let mut bytes = free.scan(0u64, |sum, (piece, _)| {
             *sum = sum.saturating_add(piece.missing_bytes);
             Some(*sum)
@@ -198,12 +198,12 @@ impl Plan {
         let Some(blob) = self.blobs.iter().position(|(hash, _)| *hash == blob) else { return true };
         let Some(known) = self.sources.get(&source) else { return false };
         let mut pieces = self.pieces.iter().zip(&known.has).filter(|(piece, _)| piece.blob == blob);
-        pieces.all(|(piece, has)| piece.state == State::Here || *has == Has::All)
+        pieces.all(|(piece, has)| piece.state == State::Here || *has == Coverage::All)
     }
 
     /// Returns true if a source has any content that is, or was, missing.
     pub(super) fn has_any(&self, source: EndpointId) -> bool {
-        self.sources.get(&source).is_some_and(|source| source.has.iter().any(|has| *has != Has::Nothing))
+        self.sources.get(&source).is_some_and(|source| source.has.iter().any(|has| *has != Coverage::Nothing))
     }
 
     fn update_source(&mut self, source: EndpointId, index: usize) {
@@ -212,12 +212,12 @@ impl Plan {
         if piece.state == State::Here {
             return;
         }
-        let has = source.ranges.get(&piece.blob).map_or(Has::Nothing, |ranges| piece.amount_in(ranges));
+        let has = source.ranges.get(&piece.blob).map_or(Coverage::Nothing, |ranges| piece.amount_in(ranges));
         let had = std::mem::replace(&mut source.has[index], has);
-        if had == Has::All {
+        if had == Coverage::All {
             piece.sources -= 1;
         }
-        if has == Has::All {
+        if has == Coverage::All {
             piece.sources += 1;
         }
     }
@@ -244,10 +244,10 @@ impl Plan {
         let Some(source) = self.sources.get(&id) else { return Next::Wait };
         if let Some(pieces) = self.choose(id, source) {
             let ranges = pieces.iter().fold(ChunkRanges::empty(), |all, index| &all | &self.pieces[*index].missing);
-            return Next::Fetch(self.assign(id, pieces, ranges, Why::Rest, now_ms));
+            return Next::Fetch(self.assign(id, pieces, ranges, Urgency::Rest, now_ms));
         }
         if let Some((index, ranges)) = self.choose_part(source) {
-            return Next::Fetch(self.assign(id, vec![index], ranges, Why::Rest, now_ms));
+            return Next::Fetch(self.assign(id, vec![index], ranges, Urgency::Rest, now_ms));
         }
         if let Some(number) = self.find_slow_order(id, now_ms, false) {
             return Next::Reassign(number);
@@ -255,20 +255,20 @@ impl Plan {
         if self.assigned.is_empty() { Next::Starve } else { Next::Wait }
     }
 
-    fn assign(&mut self, source: EndpointId, pieces: Vec<usize>, ranges: ChunkRanges, why: Why, now_ms: u64) -> Order {
+    fn assign(&mut self, id: EndpointId, pieces: Vec<usize>, ranges: ChunkRanges, why: Urgency, now_ms: u64) -> Order {
         self.last_number += 1;
         let (number, blob) = (self.last_number, self.pieces[pieces[0]].blob);
         let (hash, blob_bytes) = self.blobs[blob];
         for index in &pieces {
             self.pieces[*index].state = State::Assigned;
         }
-        if let Some(source) = self.sources.get_mut(&source) {
+        if let Some(source) = self.sources.get_mut(&id) {
             source.orders += 1;
         }
         let order = Order { number, hash, blob_bytes, ranges: ranges.clone(), why };
         let (bytes, since_ms) = (order.bytes(), now_ms);
         let assigned =
-            Assigned { source, blob, pieces, ranges, why, bytes, received_bytes: 0, since_ms, reassigned_to: None };
+            Assigned { source: id, blob, pieces, ranges, why, bytes, received_bytes: 0, since_ms, reassigned_to: None };
         self.assigned.insert(number, assigned);
         order
     }
@@ -282,7 +282,7 @@ impl Plan {
         let rank = |index: usize| -> Option<Rank> {
             let piece = &self.pieces[index];
             let State::Waiting { reserved_for } = piece.state else { return None };
-            if source.has[index] != Has::All || self.is_reserved_for_other(id, index) {
+            if source.has[index] != Coverage::All || self.is_reserved_for_other(id, index) {
                 return None;
             }
             if reserved_for == Some(id) {
@@ -291,7 +291,7 @@ impl Plan {
             if preferred.iter().any(|better| better.can_deliver(index)) {
                 return None;
             }
-            let is_spread = || sharing.iter().any(|(_, peer)| peer.has[index] == Has::All);
+            let is_spread = || sharing.iter().any(|(_, peer)| peer.has[index] == Coverage::All);
             let kind = match sharing.is_empty() {
                 true => 0,
                 false if is_spread() => 2,
@@ -325,7 +325,7 @@ impl Plan {
     /// Largest part that this source has of any piece that no source has completely.
     fn choose_part(&self, source: &Source) -> Option<(usize, ChunkRanges)> {
         let parts = self.pieces.iter().enumerate().filter_map(|(index, piece)| {
-            if !piece.is_free() || piece.sources > 0 || source.has[index] != Has::Part {
+            if !piece.is_free() || piece.sources > 0 || source.has[index] != Coverage::Part {
                 return None;
             }
             let ranges = &piece.missing & source.ranges.get(&piece.blob)?;
@@ -400,7 +400,8 @@ impl Plan {
         let own_rate = source.speed.rate().map(|rate| rate / u64::from(source.orders + 1));
         let time_ms = |bytes: u64, rate: u64| bytes.saturating_mul(1000).checked_div(rate).unwrap_or(u64::MAX);
         let orders = self.assigned.iter().filter_map(|(number, assigned)| {
-            let may_move = |index: &usize| source.has[*index] == Has::All && self.pieces[*index].moves < REASSIGNS_MAX;
+            let may_move =
+                |index: &usize| source.has[*index] == Coverage::All && self.pieces[*index].moves < REASSIGNS_MAX;
             if assigned.reassigned_to.is_some() || assigned.source == id || !assigned.pieces.iter().all(may_move) {
                 return None;
             }
@@ -442,7 +443,7 @@ impl Plan {
         let Some(assigned) = self.end(number, now_ms) else { return false };
         let has_rest = self.update_pieces(&assigned, &assigned.ranges);
         let is_idle = self.sources.get(&assigned.source).is_none_or(|source| source.orders == 0);
-        has_rest || is_idle || assigned.why == Why::Waited || self.is_done()
+        has_rest || is_idle || assigned.why == Urgency::Waited || self.is_done()
     }
 
     /// Ends an order that did not arrive completely, so that the rest is requested again. `present` is what this node

@@ -39,12 +39,12 @@ pub(crate) struct Order {
     /// Length of the complete blob in bytes.
     pub(crate) blob_bytes: u64,
     pub(crate) ranges: ChunkRanges,
-    pub(crate) why: Why,
+    pub(crate) why: Urgency,
 }
 
 /// Reason why content is fetched now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum Urgency {
     /// A reader waits for it.
     Waited,
     /// A reader is expected to need it soon.
@@ -53,7 +53,7 @@ pub(crate) enum Why {
     Rest,
 }
 
-impl Why {
+impl Urgency {
     pub(crate) const ALL: [Self; 3] = [Self::Waited, Self::Ahead, Self::Rest];
 
     /// Label in the metrics.
@@ -124,7 +124,7 @@ pub(super) struct Piece {
 
 /// Amount that a source has of a piece's missing content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Has {
+pub(super) enum Coverage {
     Nothing,
     Part,
     All,
@@ -158,23 +158,23 @@ impl Piece {
     }
 
     /// Amount of the missing content that these ranges contain.
-    pub(super) fn amount_in(&self, ranges: &ChunkRanges) -> Has {
+    pub(super) fn amount_in(&self, ranges: &ChunkRanges) -> Coverage {
         let edges = ranges.boundaries();
         let (mut lacks_none, mut has_any) = (true, false);
         for gap in self.missing.boundaries().chunks(2) {
-            let [first, end] = gap else { return Has::Part };
+            let [first, end] = gap else { return Coverage::Part };
             let before = edges.partition_point(|edge| edge <= first);
             let next_is_behind = edges.get(before).is_none_or(|next| next >= end);
             match (before % 2 == 1, next_is_behind) {
                 (true, true) => has_any = true,
                 (false, true) => lacks_none = false,
-                _ => return Has::Part,
+                _ => return Coverage::Part,
             }
         }
         match (lacks_none, has_any) {
-            (_, false) => Has::Nothing,
-            (true, true) => Has::All,
-            (false, true) => Has::Part,
+            (_, false) => Coverage::Nothing,
+            (true, true) => Coverage::All,
+            (false, true) => Coverage::Part,
         }
     }
 

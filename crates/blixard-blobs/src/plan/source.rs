@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use iroh_blobs::protocol::ChunkRanges;
 
-use super::piece::Has;
+use super::piece::Coverage;
 
 /// Order in which sources are asked. Sources of a later tier are asked for what the earlier ones do not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +63,7 @@ pub(super) struct Source {
     /// True if the source has failed: it finishes its orders, and gets no more.
     pub(super) has_failed: bool,
     /// Amount that the source has of each piece.
-    pub(super) has: Vec<Has>,
+    pub(super) has: Vec<Coverage>,
     /// Ranges that the source has of each blob, by the blob's index in the plan.
     pub(super) ranges: BTreeMap<usize, ChunkRanges>,
     /// Number of orders that the source is working on.
@@ -73,7 +73,7 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(is_whole: bool, tier: Tier, pieces: usize) -> Self {
-        let (has, ranges) = (vec![Has::Nothing; pieces], BTreeMap::new());
+        let (has, ranges) = (vec![Coverage::Nothing; pieces], BTreeMap::new());
         Self { is_whole, tier, has_failed: false, has, ranges, orders: 0, speed: Speed::default() }
     }
 
@@ -83,7 +83,7 @@ impl Source {
 
     /// Returns true if the source has all missing content of a piece, and has not failed.
     pub(super) fn can_deliver(&self, piece: usize) -> bool {
-        !self.has_failed && self.has[piece] == Has::All
+        !self.has_failed && self.has[piece] == Coverage::All
     }
 
     /// Bytes per second; 0 while unknown.

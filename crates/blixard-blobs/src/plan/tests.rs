@@ -104,7 +104,7 @@ fn reported_ranges_are_limited_to_the_blob_and_in_number() {
 
 #[test]
 fn a_request_for_the_end_of_a_blob_includes_the_proof_of_its_length() {
-    let order = |ranges| Order { number: 1, hash: HASH, blob_bytes: PIECE + 17, ranges, why: Why::Rest };
+    let order = |ranges| Order { number: 1, hash: HASH, blob_bytes: PIECE + 17, ranges, why: Urgency::Rest };
     let proves_length = |order: &Order| {
         let request = order.request();
         request != GetRequest::blob_ranges(request.hash, order.ranges.clone())

@@ -198,8 +198,8 @@ mod tests {
     #[test]
     fn pieces_are_written_at_their_offsets_in_any_order() {
         // More adjacent pieces than one call takes, a gap, and a few pieces behind it.
-        let places = (0..SLICES_MAX as u64 * 2 + 5).chain(3000..3003);
-        let mut bytes: Vec<_> = places.map(|at| (at * 3, (at as u32).to_le_bytes()[..3].to_vec())).collect();
+        let offsets = (0..SLICES_MAX as u64 * 2 + 5).chain(3000..3003);
+        let mut bytes: Vec<_> = offsets.map(|at| (at * 3, (at as u32).to_le_bytes()[..3].to_vec())).collect();
         let mut expected = vec![0; 3003 * 3];
         for (at, piece) in &bytes {
             expected[*at as usize..][..3].copy_from_slice(piece);

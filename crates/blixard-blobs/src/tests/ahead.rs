@@ -42,8 +42,8 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
     introduce(&[&source, &target.transport]);
     let disk = manifest.disk().unwrap().part;
     // From the end to the beginning, an order that no fetch would choose on its own.
-    let places = (10..30).rev().map(|at| at * 3 * MIB / 2);
-    let known: Vec<ByteRange> = places.map(|start| ByteRange { start, end: start + 100 * KIB }).collect();
+    let offsets = (10..30).rev().map(|at| at * 3 * MIB / 2);
+    let known: Vec<ByteRange> = offsets.map(|start| ByteRange { start, end: start + 100 * KIB }).collect();
     let all = known.iter().fold(ChunkRanges::empty(), |all, range| all | ChunkRanges::bytes(range.start..range.end));
     // Slow enough that the complete image takes long.
     target.images.limits().set(None, Rates { down_bytes_per_s: Some(4 << 20), ..Rates::default() });

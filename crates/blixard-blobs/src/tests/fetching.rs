@@ -271,12 +271,12 @@ async fn pieces_of_a_stalled_source_are_fetched_from_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_outside_the_cluster_get_no_content() {
-    let [source, stranger] = members().await;
+    let [source, unknown_peer] = members().await;
     source.transport.access().set_members([source.id()]);
     let manifest = source.import_disk(&random(7, MIB)).await;
-    let (fault, reason) = only_failure(stranger.fetch(&manifest, &[&source]).await.unwrap_err());
+    let (fault, reason) = only_failure(unknown_peer.fetch(&manifest, &[&source]).await.unwrap_err());
     assert!(fault == SourceFault::Refused && reason.contains("not a member"), "{reason}");
-    assert_eq!(stranger.images.local_bytes(&manifest), 0);
+    assert_eq!(unknown_peer.images.local_bytes(&manifest), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,13 +49,13 @@ async fn a_dropped_image_frees_its_files_except_shared_ones() {
 async fn unused_blobs_are_removed_and_all_parts_of_images_stay() {
     let node = TestNode::start().await;
     let indexed = node.import_indexed(&random(7, 2 * MIB)).await;
-    let [kernel, initrd, root, nobodys] = [8, 9, 10, 11].map(|seed| random(seed, MIB));
+    let [kernel, initrd, root, unused] = [8, 9, 10, 11].map(|seed| random(seed, MIB));
     let blobs = [node.import(&kernel).await, node.import(&initrd).await, node.import(&root).await];
     let [kernel, initrd, root] = [0, 1, 2].map(|of| Part { hash: blobs[of].hash, bytes: blobs[of].bytes });
     let root = DiskPart { part: root, format: DiskFormat::Raw, virtual_bytes: root.bytes, chunks: None };
     let whole = Manifest::Kernel { kernel, initrd: Some(initrd), root: Some(root), cmdline: String::new() };
     node.images.keep(whole.id(), &whole).await.unwrap();
-    let gone = node.images.path(node.import(&nobodys).await.hash).await.unwrap();
+    let gone = node.images.path(node.import(&unused).await.hash).await.unwrap();
     // From here on, only the list on disk keeps the blobs.
     drop(blobs);
     node.images.collect().await;

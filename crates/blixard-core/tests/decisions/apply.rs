@@ -55,8 +55,8 @@ fn init_cluster_is_accepted_only_once() {
 #[test]
 fn commands_of_unknown_actors_are_rejected() {
     let mut state = cluster(2);
-    let stranger = Command { by: Actor::Client(endpoint(9)), ..by_user(1, Change::StartVm(vm_id(1))) };
-    assert!(matches!(state.apply(&stranger), Err(Rejection::NotAllowed(_))));
+    let unknown_key = Command { by: Actor::Client(endpoint(9)), ..by_user(1, Change::StartVm(vm_id(1))) };
+    assert!(matches!(state.apply(&unknown_key), Err(Rejection::NotAllowed(_))));
     let update = || Change::UpdateNode(node(2, 2));
     assert!(matches!(state.apply(&by_node(9, update())), Err(Rejection::NotAllowed(_))));
     assert!(matches!(state.apply(&by_node(1, update())), Err(Rejection::NotAllowed(_))), "only node 2 may");

@@ -58,7 +58,7 @@ fn chunks_do_not_depend_on_the_length_of_the_pieces() {
 #[test]
 fn moved_blocks_are_found() {
     let blocks: Vec<Vec<u8>> = (0..8).map(|seed| random_bytes(seed, BLOCK_BYTES)).collect();
-    let at = |places: &[usize]| places.iter().flat_map(|at| blocks[*at].clone()).collect::<Vec<u8>>();
+    let at = |indexes: &[usize]| indexes.iter().flat_map(|at| blocks[*at].clone()).collect::<Vec<u8>>();
     let (old, new) =
         (at(&[0, 1, 2, 3, 4, 5]), [at(&[5, 7, 0]), vec![0; 3 * BLOCK_BYTES], at(&[3, 7]), vec![1; 7]].concat());
     let index = cut(Rule::Blocks, &new, 1000);

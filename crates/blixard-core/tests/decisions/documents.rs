@@ -31,8 +31,8 @@ fn only_members_can_set_the_secret() {
     let mut state = cluster(2);
     let by_client = state.apply(&by_user(5_000, Change::SetDocumentsSecret(FIRST)));
     assert!(matches!(by_client, Err(Rejection::NotAllowed(_))), "{by_client:?}");
-    let by_stranger = Command { by: Actor::Client(endpoint(99)), ..by_node(1, Change::SetDocumentsSecret(FIRST)) };
-    assert!(matches!(state.apply(&by_stranger), Err(Rejection::NotAllowed(_))));
+    let by_unknown_key = Command { by: Actor::Client(endpoint(99)), ..by_node(1, Change::SetDocumentsSecret(FIRST)) };
+    assert!(matches!(state.apply(&by_unknown_key), Err(Rejection::NotAllowed(_))));
     assert!(matches!(state.apply(&by_node(9, Change::SetDocumentsSecret(FIRST))), Err(Rejection::NotAllowed(_))));
     assert_eq!(state.documents_secret, None);
 }

@@ -433,12 +433,12 @@ fn prefetch_reason() -> impl Strategy<Value = PrefetchReason> {
     prop_oneof![node_id().prop_map(PrefetchReason::Failing), site]
 }
 
-fn deed() -> impl Strategy<Value = Change> {
+fn recorded_operation() -> impl Strategy<Value = Change> {
     use AuditOperation::{DeleteVm, LimitTransfers, PinImage};
-    let deed = prop_oneof![6 => Just(LimitTransfers), 2 => Just(PinImage), 1 => Just(DeleteVm)];
+    let operation = prop_oneof![6 => Just(LimitTransfers), 2 => Just(PinImage), 1 => Just(DeleteVm)];
     let object =
         prop_oneof![8 => Just("big on node 2".to_owned()), 1 => Just(String::new()), 1 => Just("x".repeat(161))];
-    (node_id(), 198_u8..202, deed, object).prop_map(|(node, key, deed, object)| Change::RecordDeed {
+    (node_id(), 198_u8..202, operation, object).prop_map(|(node, key, deed, object)| Change::RecordDeed {
         node,
         client: endpoint(key),
         deed,
@@ -485,7 +485,7 @@ pub(crate) fn change() -> impl Strategy<Value = Change> {
             .prop_map(|(id, node, observed)| Change::ReportVm { id, node, observed }),
         4 => (any_vm(), node_id(), 0_u64..4).prop_map(|(id, node, epoch)| Change::ForgetVm { id, node, epoch }),
         3 => note().prop_map(Change::Note),
-        2 => deed(),
+        2 => recorded_operation(),
         4 => (any_image(), node_id(), prefetch_reason()).prop_map(|(image, node, reason)| Change::Prefetch { image, node, reason }),
         2 => (any_image(), node_id(), any::<bool>()).prop_map(|(image, node, is_refused)| Change::EndPrefetch { image, node, is_refused }),
         1 => (node_id(), node_id(), 0_u64..100).prop_map(|(node, lost, index)| Change::Recover {

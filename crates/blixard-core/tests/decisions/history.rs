@@ -103,8 +103,8 @@ fn changes_of_images_and_nodes_cause_events() {
         ]
     );
     assert_eq!(state.check(), Ok(()), "a removed node no longer counts as lost");
-    let stranger = by_node(1, Change::Note(Note::Lost(NodeId(3))));
-    assert!(state.clone().apply(&stranger).is_err());
+    let unknown_key = by_node(1, Change::Note(Note::Lost(NodeId(3))));
+    assert!(state.clone().apply(&unknown_key).is_err());
     let user = by_user(9_000, Change::Note(Note::Leads { term: 99 }));
     assert!(state.apply(&user).is_err(), "only nodes can propose notes");
 }

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
 
-use super::control::{Answer, Order};
+use super::control::{GuardResponse, Order};
 use crate::folder::{CONTROL_SOCKET, Folder};
 
 /// Time limit for an answer. A guard answers within a millisecond, except on an overloaded host.
@@ -39,8 +39,8 @@ fn send(folder: &Folder, order: Order) -> io::Result<()> {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     match serde_json::from_str(&answer)? {
-        Answer::Accepted => Ok(()),
-        Answer::Refused(reason) => Err(io::Error::other(reason)),
+        GuardResponse::Accepted => Ok(()),
+        GuardResponse::Refused(reason) => Err(io::Error::other(reason)),
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) enum Order {
 /// Answer of a guard to an order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Answer {
+pub(super) enum GuardResponse {
     Accepted,
     Refused(String),
 }
@@ -64,7 +64,7 @@ impl Control {
     }
 
     /// Reads from one client. Passes each complete order to `execute` and sends back its answer.
-    pub(super) fn serve(&mut self, index: usize, mut execute: impl FnMut(Order) -> Answer) {
+    pub(super) fn serve(&mut self, index: usize, mut execute: impl FnMut(Order) -> GuardResponse) {
         let Some(client) = self.clients.get_mut(index) else { return };
         let mut buffer = [0; 1024];
         match client.stream.read(&mut buffer) {
@@ -76,7 +76,7 @@ impl Control {
             let line: Vec<u8> = client.inbox.drain(..=end).collect();
             let answer = match serde_json::from_slice(&line) {
                 Ok(order) => execute(order),
-                Err(error) => Answer::Refused(format!("not an order: {error}")),
+                Err(error) => GuardResponse::Refused(format!("not an order: {error}")),
             };
             let sent = serde_json::to_vec(&answer).map_err(io::Error::from).and_then(|mut line| {
                 line.push(b'\n');

@@ -13,7 +13,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::claim::Claim;
 use super::console::Console;
-use super::control::{Answer, Control, Order};
+use super::control::{Control, GuardResponse, Order};
 use super::health::Health;
 use super::orders::{Orders, Step};
 use super::{Isolation, Report, files, launch_timeout, send_report};
@@ -307,11 +307,11 @@ impl<'a> Supervisor<'a> {
                         let _ = folder.write_guard(record);
                     }
                     if let Err(detail) = monitor.settle() {
-                        return Answer::Refused(detail);
+                        return GuardResponse::Refused(detail);
                     }
                 }
             }
-            Answer::Accepted
+            GuardResponse::Accepted
         });
     }
 

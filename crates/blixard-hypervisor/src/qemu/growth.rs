@@ -118,14 +118,14 @@ impl Hardware {
     fn read(monitor: &mut Session) -> io::Result<Self> {
         let vcpus = items(&monitor.execute("query-cpus-fast", json!({}))?).count();
         // Machines without room refuse these two commands.
-        let places = monitor.execute("query-hotpluggable-cpus", json!({})).unwrap_or_default();
+        let cpu_slots = monitor.execute("query-hotpluggable-cpus", json!({})).unwrap_or_default();
         let slots = monitor.execute("query-acpi-ospm-status", json!({})).unwrap_or_default();
         let device = |place: &Value| {
             let mut device = place["props"].clone();
             device["driver"] = place["type"].clone();
             device
         };
-        let mut free_processors: Vec<_> = items(&places).filter(|it| it["qom-path"].is_null()).map(device).collect();
+        let mut free_processors: Vec<_> = items(&cpu_slots).filter(|it| it["qom-path"].is_null()).map(device).collect();
         free_processors.sort_by_key(|device| ["socket-id", "core-id"].map(|name| device[name].as_u64()));
         let sizes = monitor.execute("query-memory-size-summary", json!({}))?;
         let limits = monitor.execute("qom-get", json!({ "path": "/machine", "property": "memory" }));

@@ -7,7 +7,7 @@ use blixard_core::{BootRecord, ImageId, LocalView, LocalVmState, Manifest, NodeI
 
 use super::Agent;
 use blixard_blobs::{BlobError, PriorityGuard};
-use blixard_runtime::tasks::{Tied, spawn_tied};
+use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 
 /// Interval at which the data for a boot is checked. It is short, because a user may be waiting for the vm.
 const BOOT_CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -21,7 +21,7 @@ const SETTLE_RETRY_WAIT: Duration = Duration::from_secs(10);
 /// arrived.
 pub(super) struct PendingBoot {
     _wanted: Vec<PriorityGuard>,
-    _waking: Tied,
+    _waking: TaskGuard,
 }
 
 /// Ranges of an image that are fetched before the rest.

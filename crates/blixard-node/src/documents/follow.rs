@@ -29,7 +29,7 @@ use super::sync_entries::choose_random;
 use super::sync_values::{BATCH_TIME, FOLLOWED_BYTES_MAX};
 use super::ticket::DocumentTicket;
 use super::ticket_server::{WAIT_MAX, verify_entry};
-use super::wire::{ANSWER_BYTES_MAX, Answer, Ask, Request};
+use super::wire::{ANSWER_BYTES_MAX, Ask, DocumentResponse, Request};
 use super::{DocumentError, Documents, ENTRIES_MAX};
 use blixard_runtime::backoff::after;
 use blixard_runtime::clock;
@@ -270,7 +270,7 @@ impl Documents {
             let ask = Ask::Compare { sums: own.clone(), skip, seen: seen.filter(|_| skip == 0) };
             let answer = exchange(connection, link.ticket.secret, ask, &[]).await?;
             began = Instant::now();
-            let Answer::Entries { sums: theirs, entries, is_more } = answer else {
+            let DocumentResponse::Entries { sums: theirs, entries, is_more } = answer else {
                 bail!("the answer does not match the request")
             };
             // A node that sends no entries could claim forever that more follow.
@@ -330,8 +330,8 @@ impl Documents {
             };
             let ask = Ask::Give { entry: Box::new(entry) };
             match exchange(connection, link.ticket.secret, ask, &value).await? {
-                Answer::Given(Ok(())) => {}
-                Answer::Given(Err(refused)) => omitted = Some(format!("{} was refused: {refused}", read.key)),
+                DocumentResponse::Given(Ok(())) => {}
+                DocumentResponse::Given(Err(refused)) => omitted = Some(format!("{} was refused: {refused}", read.key)),
                 _ => bail!("the answer does not match the request"),
             }
         }
@@ -345,7 +345,7 @@ impl Documents {
         let connection = link.connected()?;
         let ask = Ask::Value { key: entry.key.clone(), hash: entry.hash };
         match exchange(&connection, link.ticket.secret, ask, &[]).await {
-            Ok(Answer::Value(value)) => value
+            Ok(DocumentResponse::Value(value)) => value
                 .filter(|value| value.len() as u64 == entry.bytes && *blake3::hash(value).as_bytes() == entry.hash.0),
             Ok(_) => None,
             Err(error) => {
@@ -418,7 +418,7 @@ pub(super) async fn exchange(
     secret: [u8; 32],
     ask: Ask,
     value: &[u8],
-) -> anyhow::Result<Answer> {
+) -> anyhow::Result<DocumentResponse> {
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.context("open a stream")?;
         let head = Request { secret, ask }.encode();
@@ -438,7 +438,7 @@ pub(super) async fn exchange(
             (Err(error), _) | (Ok(()), Err(error)) => return Err(error),
             (Ok(()), Ok(_)) => bail!("the answer is empty"),
         };
-        Answer::decode(&answer).context("the answer cannot be decoded")
+        DocumentResponse::decode(&answer).context("the answer cannot be decoded")
     };
     let answered = timeout(ANSWER_TIMEOUT + WAIT_MAX, exchange).await.context("wait for the answer")?;
     let Err(error) = answered else { return answered };

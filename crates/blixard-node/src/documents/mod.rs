@@ -74,7 +74,7 @@ pub(crate) use sharing_state::DocumentShare;
 pub(crate) use stored::{Entry, read_stored_key, stored_key};
 pub(crate) use ticket::TICKET_NODES_MAX;
 pub use ticket::{DocumentRight, DocumentTicket};
-pub(crate) use wire::{Answer, Request};
+pub(crate) use wire::{DocumentResponse, Request};
 
 /// Limit on the keys of one document: each change makes the node read all of them.
 const KEYS_MAX: usize = 10_000;

@@ -26,7 +26,7 @@ const FETCHES_MAX: usize = 8;
 const SCAN_EVERY: Duration = Duration::from_secs(60);
 /// Shortest time between two scans of all documents, for each of their entries. Meanwhile only documents that change
 /// are scanned, and unused values stay on the disk.
-const FULL_PAUSE_AN_ENTRY: Duration = Duration::from_millis(1);
+const FULL_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
 /// Limit of that time.
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Limit on the total size of the fetched values of a document from another cluster: every member stores them.
@@ -119,7 +119,7 @@ impl Documents {
     fn full_pause(&self) -> Duration {
         let sizes = self.inner.sizes.lock().expect("no holder of this lock panics");
         let entries = sizes.values().map(|size| size.entries).sum::<usize>();
-        (FULL_PAUSE_AN_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).min(FULL_PAUSE_MAX)
+        (FULL_PAUSE_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).min(FULL_PAUSE_MAX)
     }
 
     /// Finds the missing values of those documents of this cluster that have changed since the last call. `scanned` has

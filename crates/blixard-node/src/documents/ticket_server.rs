@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::sharing_state::DocumentShare;
 use super::stored::{Entry, Space};
 use super::sums::{Sums, bucket, is_equal, sums, whole};
-use super::wire::{Answer, Ask, HEAD_BYTES_MAX, PAGE_BYTES, Refused, Request};
+use super::wire::{Ask, DocumentResponse, HEAD_BYTES_MAX, PAGE_BYTES, Refused, Request};
 use super::{DocumentSize, Documents, ENTRIES_MAX, KEYS_MAX};
 use blixard_transport::{BUSY, Connection, REFUSED, RecvStream, SendStream};
 
@@ -121,9 +121,9 @@ impl Documents {
         let work = async {
             let answer = match request.ask {
                 Ask::Compare { sums, skip, .. } => self.differing(&space, &sums, skip).await?,
-                Ask::Value { key, hash } => Answer::Value(self.shared_value(&space, &key, hash).await?),
+                Ask::Value { key, hash } => DocumentResponse::Value(self.shared_value(&space, &key, hash).await?),
                 Ask::Give { entry } => {
-                    Answer::Given(self.accept_entry(peer, (id, &share), &space, *entry, &mut recv).await)
+                    DocumentResponse::Given(self.accept_entry(peer, (id, &share), &space, *entry, &mut recv).await)
                 }
             };
             send.write_all(&answer.encode()).await.context("send the answer")?;
@@ -161,7 +161,7 @@ impl Documents {
     }
 
     /// Returns a page of the entries that differ from those of the client.
-    async fn differing(&self, space: &Space, theirs: &Sums, skip: u32) -> anyhow::Result<Answer> {
+    async fn differing(&self, space: &Space, theirs: &Sums, skip: u32) -> anyhow::Result<DocumentResponse> {
         let all = self.signed_entries(space).await?;
         let own = sums(&all);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
@@ -175,7 +175,7 @@ impl Documents {
         }
         let is_more = left.peek().is_some();
         drop(left);
-        Ok(Answer::Entries { sums: own, entries, is_more })
+        Ok(DocumentResponse::Entries { sums: own, entries, is_more })
     }
 
     /// Returns the value of a key, if the key still has the value with this hash.

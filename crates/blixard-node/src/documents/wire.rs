@@ -75,7 +75,7 @@ impl Ask {
 
 /// Answer to a request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum DocumentResponse {
     /// Entries of buckets that differ.
     Entries {
         /// Checksums of the answering node's entries.
@@ -138,7 +138,7 @@ impl Request {
     }
 }
 
-impl Answer {
+impl DocumentResponse {
     /// Decodes an answer.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (answer, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;

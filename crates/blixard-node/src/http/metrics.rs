@@ -144,7 +144,7 @@ fn traffic(now: &mut Registry, sources: &Sources, nodes: &BTreeMap<blixard_core:
     paths(now, &traffic, nodes);
 }
 
-/// Adds the path to each other node. Only members are included, because the number of clients and strangers has no
+/// Adds the path to each other node. Only members are included, because the number of clients and unknown peers has no
 /// limit.
 fn paths(now: &mut Registry, traffic: &Traffic, nodes: &BTreeMap<blixard_core::EndpointId, NodeId>) {
     let kinds = Family::<Labels<2>, Gauge>::default();

@@ -40,7 +40,7 @@ use tokio::net::UnixListener;
 
 use blixard_blobs::Images;
 use blixard_runtime::metrics::{Metrics, observe};
-use blixard_runtime::tasks::{Tied, spawn_tied};
+use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 
 pub(crate) use nbd::answer_with_errors;
 use record::Recorder;
@@ -73,7 +73,7 @@ struct Inner {
 struct Disk {
     part: Part,
     recorder: Arc<Mutex<Recorder>>,
-    _server: Tied,
+    _server: TaskGuard,
 }
 
 /// Locks a mutex. No holder can leave a change half done, so a poisoned lock is safe to use.

@@ -63,7 +63,7 @@ fn fetch(node: &TestNode, manifest: &Manifest, holders: watch::Receiver<Vec<blix
 
 struct Fetching {
     seen: watch::Receiver<Progress>,
-    _task: Tied,
+    _task: TaskGuard,
 }
 
 #[tokio::test(flavor = "multi_thread")]

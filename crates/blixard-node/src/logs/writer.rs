@@ -37,9 +37,9 @@ impl Queue {
     /// Adds a line. The writer gives it its number.
     pub(super) fn push(&self, line: LogLine) {
         let mut waiting = self.waiting();
-        // Guests get half of the places, so that they cannot displace lines of the node.
-        let places = if line.guest.is_some() { WAITING_MAX / 2 } else { WAITING_MAX };
-        if waiting.lines.len() < places && !waiting.is_closed {
+        // Guests get half of the slots, so that they cannot displace lines of the node.
+        let slots = if line.guest.is_some() { WAITING_MAX / 2 } else { WAITING_MAX };
+        if waiting.lines.len() < slots && !waiting.is_closed {
             waiting.lines.push(line);
         } else {
             waiting.dropped += 1;

@@ -13,9 +13,9 @@ use super::data_dir::DataDir;
 use super::guests::may_start;
 use super::membership::keep_membership;
 use super::paths::watch_paths;
+use super::persistent_connections::keep_connections;
 use super::relays::keep_relays;
 use super::signals::Signals;
-use super::standing_connections::keep_connections;
 use super::tasks::Tasks;
 use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access, keep_contact,

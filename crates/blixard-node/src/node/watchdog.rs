@@ -12,11 +12,11 @@ const CHECKS: u32 = 4;
 
 /// Number of iterations of each loop at the last report to the service manager.
 #[derive(Debug, Default)]
-struct Turns {
+struct LoopCounts {
     reported: [u64; LOOPS.len()],
 }
 
-impl Turns {
+impl LoopCounts {
     /// Succeeds when every loop has advanced since the last success. Otherwise returns the name of the first one that
     /// has not.
     fn all_advanced(&mut self, now: [u64; LOOPS.len()]) -> Result<(), &'static str> {
@@ -33,7 +33,7 @@ impl Turns {
 
 /// Reports to the service manager's watchdog, which waits for `limit` at most. Never returns.
 pub(super) async fn feed(metrics: Arc<Metrics>, limit: Duration) {
-    let mut turns = Turns::default();
+    let mut turns = LoopCounts::default();
     loop {
         tokio::time::sleep(limit / CHECKS).await;
         let now = LOOPS.map(|name| metrics.turns_of(name).get());
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn one_stalled_loop_is_enough_to_stop_the_reports() {
-        let mut turns = Turns::default();
+        let mut turns = LoopCounts::default();
         let (first, last) = (LOOPS[0], LOOPS[LOOPS.len() - 1]);
         assert_eq!(turns.all_advanced([0; LOOPS.len()]), Err(first), "no loop has run yet");
         assert_eq!(turns.all_advanced([1; LOOPS.len()]), Ok(()));

@@ -100,16 +100,16 @@ async fn requests_that_concern_one_node_are_in_the_audit_trail_of_all() {
         reported.iter().filter(|entry| entry.deed.is_of_one_node()).count() == 11
     })
     .await;
-    let of = |deed: AuditOperation| {
-        let found: Vec<_> = reported.iter().filter(|entry| entry.deed == deed).collect();
-        assert_eq!(found.len(), 1, "{deed}: {reported:?}");
-        assert_eq!(summary(found[0]), (Some(me.as_str()), deed, true));
+    let of = |operation: AuditOperation| {
+        let found: Vec<_> = reported.iter().filter(|entry| entry.deed == operation).collect();
+        assert_eq!(found.len(), 1, "{operation}: {reported:?}");
+        assert_eq!(summary(found[0]), (Some(me.as_str()), operation, true));
         found[0].object.clone()
     };
     assert_eq!(of(AuditOperation::LimitTransfers), "node=2 up=none down=131072B/s");
     assert_eq!(of(AuditOperation::FetchImage), "big node=2 deadline=3600000ms");
-    for deed in [AuditOperation::PauseTransfer, AuditOperation::ResumeTransfer, AuditOperation::CancelTransfer] {
-        assert_eq!(of(deed), "big node=2");
+    for operation in [AuditOperation::PauseTransfer, AuditOperation::ResumeTransfer, AuditOperation::CancelTransfer] {
+        assert_eq!(of(operation), "big node=2");
     }
     assert_eq!(
         (of(AuditOperation::PublishImage), of(AuditOperation::WithdrawImage)),

@@ -47,7 +47,7 @@ impl ControllerFactory for ByDistance {
         }
         let controller = Arc::new(config).build(now, mtu);
         let bulk = self.bulk_epoch.map(|epoch| Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) });
-        Box::new(Chosen { controller, is_near: false, mtu, bulk })
+        Box::new(AdaptiveController { controller, is_near: false, mtu, bulk })
     }
 }
 
@@ -76,14 +76,14 @@ fn empties_queue(bbr: &ControllerMetrics) -> bool {
 
 /// BBR, replaced by CUBIC when the path turns out to be short.
 #[derive(Debug)]
-struct Chosen {
+struct AdaptiveController {
     controller: Box<dyn Controller>,
     is_near: bool,
     mtu: u16,
     bulk: Option<Bulk>,
 }
 
-impl Chosen {
+impl AdaptiveController {
     /// Replaces BBR when the shortest round trip shows that the path is short.
     fn choose(&mut self, now: Instant, shortest: Duration) {
         if !self.is_near && shortest < NEAR {
@@ -94,7 +94,7 @@ impl Chosen {
     }
 }
 
-impl Controller for Chosen {
+impl Controller for AdaptiveController {
     fn on_sent(&mut self, now: Instant, bytes: u64, largest: u64) {
         self.controller.on_sent(now, bytes, largest);
     }
@@ -176,14 +176,15 @@ mod tests {
     use super::*;
 
     /// Returns the controller of a new path after these shortest round trips.
-    fn after(round_trips: &[Duration]) -> Box<Chosen> {
+    fn after(round_trips: &[Duration]) -> Box<AdaptiveController> {
         let now = Instant::now();
-        let mut chosen = Arc::new(ByDistance::default()).build(now, 1452).into_any().downcast::<Chosen>().unwrap();
+        let mut chosen =
+            Arc::new(ByDistance::default()).build(now, 1452).into_any().downcast::<AdaptiveController>().unwrap();
         round_trips.iter().for_each(|shortest| chosen.choose(now, *shortest));
         chosen
     }
 
-    fn uses<T: Controller + 'static>(chosen: &Chosen) -> bool {
+    fn uses<T: Controller + 'static>(chosen: &AdaptiveController) -> bool {
         chosen.controller.clone_box().into_any().is::<T>()
     }
 
@@ -207,7 +208,7 @@ mod tests {
         let (now, mut config) = (Instant::now(), Bbr3Config::default());
         config.initial_window(1 << 20);
         let mut chosen =
-            Chosen { controller: Arc::new(config).build(now, 1452), is_near: false, mtu: 1452, bulk: None };
+            AdaptiveController { controller: Arc::new(config).build(now, 1452), is_near: false, mtu: 1452, bulk: None };
         chosen.choose(now, Duration::ZERO);
         assert!(uses::<Cubic>(&chosen));
         assert_eq!(chosen.window(), 1 << 20);
@@ -261,7 +262,7 @@ mod tests {
                 bulk.queue.acknowledged(epoch + Duration::from_millis(ms), epoch, 1452);
             }
             let controller = Box::new(Recorder { pacing_percent, app_limited: None });
-            let mut chosen = Chosen { controller, is_near: false, mtu: 1452, bulk: Some(bulk) };
+            let mut chosen = AdaptiveController { controller, is_near: false, mtu: 1452, bulk: Some(bulk) };
             (0..lost_packets).for_each(|number| chosen.on_packet_lost(1452, number, epoch));
             chosen.on_end_acks(epoch, 0, false, Some(0));
             !chosen.controller.into_any().downcast::<Recorder>().unwrap().app_limited.unwrap()
@@ -288,7 +289,7 @@ mod tests {
         let is_near = || {
             let paths = connection.paths();
             let mut states = paths.iter().filter_map(|path| connection.congestion_state(path.id()));
-            states.any(|state| state.into_any().downcast::<Chosen>().is_ok_and(|chosen| chosen.is_near))
+            states.any(|state| state.into_any().downcast::<AdaptiveController>().is_ok_and(|chosen| chosen.is_near))
         };
         let changed = async {
             while !is_near() {

@@ -44,7 +44,10 @@ use links::{Links, direct_round_trip};
 use open_routes::{OpenRoutes, address};
 pub(super) use path_selector::DirectFirst;
 use rate_limit::ForwardLimiter;
-pub use wire::{Answer, Frame, Request};
+pub use wire::{Frame, ReachResponse, Request};
+// Name of release 0.2.0.
+#[doc(hidden)]
+pub use wire::ReachResponse as Answer;
 use wire::{FORWARDERS_MAX, Reached};
 
 /// Time without an answer after which other members are asked for a route. A successful dial takes less, except on
@@ -202,7 +205,7 @@ impl Hops {
         let request = timeout(REQUEST_TIMEOUT, wire::read(&mut recv)).await.context("wait for a request")??;
         match Request::decode(&request)? {
             Request::Reach { target, asked, further } => {
-                let answer = Answer(self.answer(endpoint, target, &asked, further).await);
+                let answer = ReachResponse(self.answer(endpoint, target, &asked, further).await);
                 wire::write(&mut send, &answer).await
             }
             Request::Carry { route } => self.carry(endpoint, caller, route, send, recv).await,

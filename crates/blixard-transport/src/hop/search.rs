@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Hops;
 use super::links::direct_round_trip;
-use super::wire::{self, ASKED_MAX, Answer, Reached, Request};
+use super::wire::{self, ASKED_MAX, ReachResponse, Reached, Request};
 use blixard_runtime::backoff;
 
 /// Maximum number of helpers that are asked at the same time.
@@ -92,7 +92,7 @@ impl Hops {
         let (mut send, mut recv) = link.connection.open_bi().await?;
         wire::write(&mut send, request).await?;
         send.finish()?;
-        let Answer(answer) = Answer::decode(&wire::read(&mut recv).await?)?;
+        let ReachResponse(answer) = ReachResponse::decode(&wire::read(&mut recv).await?)?;
         Ok(answer.map(|mut reached| {
             reached.through.insert(0, helper);
             reached.round_trip_us = reached.round_trip_us.saturating_add(microseconds(link.round_trip()));

@@ -22,7 +22,7 @@ const HEAD_BYTES: usize = 4;
 /// A request to a helper, at the start of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Asks whether the helper reaches a member, and how fast. The helper replies with [`Answer`].
+    /// Asks whether the helper reaches a member, and how fast. The helper replies with [`ReachResponse`].
     Reach {
         /// The wanted member.
         target: EndpointId,
@@ -41,7 +41,7 @@ pub enum Request {
 
 /// Answer of a helper that was asked for a member. None when it does not reach the member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer(pub(super) Option<Reached>);
+pub struct ReachResponse(pub(super) Option<Reached>);
 
 /// A route to a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ impl Request {
     }
 }
 
-impl Answer {
+impl ReachResponse {
     /// Decodes a complete answer.
     ///
     /// # Errors

@@ -234,7 +234,7 @@ mod tests {
         let relay = format!("http://{}/", listener.local_addr().unwrap());
         let access = AccessList::default();
         let relaying = tokio::spawn(serve(vec![RelayPort { listener, certificate: None }], access.clone()));
-        let (member, stranger, joiner) = (endpoint().await, endpoint().await, endpoint().await);
+        let (member, unknown_peer, joiner) = (endpoint().await, endpoint().await, endpoint().await);
         access.set_members([member.id()]);
         member.serve(vec![(Protocol::Join, handler(async |connection| drop(connection.closed().await)))]);
         let found = async {
@@ -246,14 +246,14 @@ mod tests {
         tokio::time::timeout(TIMEOUT, found).await.expect("the member has no relay");
         // Without direct addresses, so that only the relay is left.
         let there = PeerAddress { addresses: vec![], ..member.address() };
-        assert!(stranger.dial(&there, Protocol::Join).await.is_err(), "the relay admitted an unknown key");
+        assert!(unknown_peer.dial(&there, Protocol::Join).await.is_err(), "the relay admitted an unknown key");
         let secret = SecretHash([7; 32]);
         access.set_passes([(pass(&secret), None)]);
         joiner.show_pass(&relay, &secret).await;
         let connection = joiner.dial(&there, Protocol::Join).await.unwrap();
         access.set_passes([]);
         tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("a peer without access stayed connected");
-        for endpoint in [member, stranger, joiner] {
+        for endpoint in [member, unknown_peer, joiner] {
             endpoint.close().await;
         }
         relaying.abort();

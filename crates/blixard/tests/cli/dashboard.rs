@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::program::dashboard::{Answer, Browser, Dashboard, ENTER, request};
+use crate::program::dashboard::{Browser, BrowserResponse, Dashboard, ENTER, request};
 use crate::test_node::{Node, TestEnv, eventually};
 
 /// Text that changes the page if it is read as markup, and breaks a command that does not quote it.
@@ -17,7 +17,7 @@ struct Session {
     csrf: String,
 }
 
-fn log_in(address: &str, link: &str, origin: &str) -> Answer {
+fn log_in(address: &str, link: &str, origin: &str) -> BrowserResponse {
     let token = format!("x-blixard-token: {}", link.split_once("#token=").unwrap().1);
     request(address, "POST /session", &[&format!("Host: {address}"), &format!("Origin: {origin}"), &token], "")
 }
@@ -51,7 +51,7 @@ fn a_link_logs_in_once_and_reaches_the_browser_in_a_private_file() {
 
     let address = dashboard.address();
     let origin = format!("http://{address}");
-    let is_refused = |answer: Answer, status| answer.status == status && answer.header("set-cookie").is_none();
+    let is_refused = |answer: BrowserResponse, status| answer.status == status && answer.header("set-cookie").is_none();
     assert!(is_refused(log_in(address, "#token=", &origin), 401));
     assert!(is_refused(log_in(address, &format!("{}0", dashboard.link), &origin), 401));
     assert!(is_refused(log_in(address, &dashboard.link, "http://127.0.0.1:1"), 403));

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use blixard_lab::browser::{self, Answer};
+use blixard_lab::browser::{self, BrowserResponse};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -32,7 +32,7 @@ impl Visitor {
         Self { address: address.to_owned(), name, certificate, session: "Cookie: none".to_owned() }
     }
 
-    fn send(&self, line: &str, header: &str) -> (Answer, Stream) {
+    fn send(&self, line: &str, header: &str) -> (BrowserResponse, Stream) {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).unwrap();
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));

@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::guests;
-use crate::http_client::{self, Answer};
+use crate::http_client::{self, HttpResponse};
 use crate::node_log;
 use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal};
 
@@ -276,7 +276,7 @@ impl Cluster {
         std::fs::read_to_string(self.log_path(id)).unwrap_or_default()
     }
 
-    pub(crate) fn http(&self, id: usize, path: &str) -> Option<Answer> {
+    pub(crate) fn http(&self, id: usize, path: &str) -> Option<HttpResponse> {
         let http = &self.member(id).http;
         self.on_host(id, || http_client::get(http, path))
     }

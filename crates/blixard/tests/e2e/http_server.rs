@@ -17,9 +17,9 @@ pub(crate) struct Request {
 }
 
 /// Status line, which further headers may follow, and body of an answer.
-pub(crate) type Answer = (&'static str, String);
+pub(crate) type ScriptedResponse = (&'static str, String);
 /// Function that answers a request. It also gets the number of earlier requests for that path.
-type Rules = dyn Fn(&Request, usize) -> Answer + Send + Sync;
+type Rules = dyn Fn(&Request, usize) -> ScriptedResponse + Send + Sync;
 
 #[derive(Clone)]
 pub(crate) struct HttpServer {
@@ -35,7 +35,7 @@ impl HttpServer {
         Self::with_rules(|_, _| ("200 OK", String::new()))
     }
 
-    pub(crate) fn with_rules(rules: impl Fn(&Request, usize) -> Answer + Send + Sync + 'static) -> Self {
+    pub(crate) fn with_rules(rules: impl Fn(&Request, usize) -> ScriptedResponse + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let server = Self { url, requests: Arc::default(), is_failing: Arc::default(), rules: Arc::new(rules) };

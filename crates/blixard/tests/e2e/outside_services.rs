@@ -9,13 +9,13 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
-use crate::http_server::{Answer, HttpServer, Request};
+use crate::http_server::{HttpServer, Request, ScriptedResponse};
 use crate::mail_server::MailServer;
 use crate::program::{CommandResult, eventually};
 
 const ADDRESSES: &str = "tls=none&from=vms@example.org&to=ops@example.org";
 
-fn accepted() -> Answer {
+fn accepted() -> ScriptedResponse {
     ("200 OK", String::new())
 }
 

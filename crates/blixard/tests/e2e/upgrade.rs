@@ -14,7 +14,7 @@ use crate::writer::{AckedWrites, Writer};
 /// Short logs, so that a node that was down needs a snapshot of the leader.
 const SHORT_LOGS: &[(&str, &str)] = &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "25"), ("BLIXARD_RAFT_KEEP_ENTRIES", "5")];
 /// Number of writes after which such a log no longer has the earlier entries.
-const WRITES_FOR_A_SNAPSHOT: usize = 40;
+const WRITES_PER_SNAPSHOT: usize = 40;
 
 /// A program, and the arguments for its nodes.
 #[derive(Clone, Copy)]
@@ -47,7 +47,7 @@ fn replace(cluster: &mut Cluster, id: usize, version: Version<'_>, step: &str) -
     let writer = Writer::with_all_nodes(cluster, id, step);
     writer.wait_for_writes(5);
     stop(cluster, id);
-    writer.wait_for_writes(WRITES_FOR_A_SNAPSHOT);
+    writer.wait_for_writes(WRITES_PER_SNAPSHOT);
     version.spawn(cluster, id);
     cluster.wait_ready(id);
     writer.wait_for_writes(5);

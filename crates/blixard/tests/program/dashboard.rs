@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-pub(crate) use blixard_lab::browser::Answer;
+pub(crate) use blixard_lab::browser::BrowserResponse;
 use blixard_lab::browser::{self, Chromium};
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ use super::{TIMEOUT, free_port, rest_after};
 pub(crate) const ENTER: char = '\u{e007}';
 
 /// Sends a request with exactly these headers.
-pub(crate) fn request(address: &str, line: &str, headers: &[&str], body: &str) -> Answer {
+pub(crate) fn request(address: &str, line: &str, headers: &[&str], body: &str) -> BrowserResponse {
     browser::request(browser::connect(address).unwrap(), line, headers, body).unwrap()
 }
 

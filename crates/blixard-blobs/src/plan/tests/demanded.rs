@@ -44,7 +44,7 @@ fn reads_of_present_content_pause_the_rest() {
     // Workers report reads in any order.
     plan.record_read(2_000);
     assert_eq!(plan.take(id(1), 7_999), Next::Wait, "the rest is requested right after a read");
-    assert_eq!(fetch(plan.take(id(1), 8_000)).why, Why::Rest, "the pause after a read is too long");
+    assert_eq!(fetch(plan.take(id(1), 8_000)).why, Urgency::Rest, "the pause after a read is too long");
 }
 
 #[test]
@@ -100,11 +100,11 @@ fn expected_reads_are_fetched_after_demanded_content_and_before_the_rest() {
     plan.expect(&[ahead(1, [late.clone(), early.clone(), far.clone()])]);
     plan.demand([(HASH, 40 * PIECE..40 * PIECE + 1)].into_iter(), 10);
     let demanded = fetch(plan.take(id(1), 10));
-    assert_eq!((demanded.ranges, demanded.why), (ChunkRanges::bytes(40 * PIECE..40 * PIECE + GROUP), Why::Waited));
+    assert_eq!((demanded.ranges, demanded.why), (ChunkRanges::bytes(40 * PIECE..40 * PIECE + GROUP), Urgency::Waited));
     // This holds even while a reader waits, because the same reader will need these ranges next.
     let first = fetch(plan.take(id(1), 10));
     let beginning = early.start..early.start + 4 * PIECE - GROUP;
-    assert_eq!(first.why, Why::Ahead);
+    assert_eq!(first.why, Urgency::Ahead);
     assert_eq!(
         first.ranges,
         ChunkRanges::bytes(late) | ChunkRanges::bytes(beginning.clone()),
@@ -119,7 +119,7 @@ fn expected_reads_are_fetched_after_demanded_content_and_before_the_rest() {
     assert_eq!(fetch(plan.take(id(1), 20)).ranges, ChunkRanges::bytes(beginning.end..7 * PIECE));
     plan.finish(demanded.number, 30);
     let rest = fetch(plan.take(id(1), 6_000));
-    assert_eq!((rest.why, rest.ranges.boundaries()[0].0), (Why::Rest, 0));
+    assert_eq!((rest.why, rest.ranges.boundaries()[0].0), (Urgency::Rest, 0));
 }
 
 #[test]

@@ -15,11 +15,11 @@ use blixard_api::{AuditView, Fault};
 #[derive(Debug, Clone, Copy, schemars::JsonSchema, Deserialize)]
 pub(super) struct AuditQuery {
     /// Number of entries, counted from the latest one.
-    #[serde(default = "all_of_it")]
+    #[serde(default = "no_limit")]
     last: usize,
 }
 
-fn all_of_it() -> usize {
+fn no_limit() -> usize {
     AUDIT_MAX
 }
 

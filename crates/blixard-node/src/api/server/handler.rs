@@ -10,10 +10,10 @@ use axum::extract::Request;
 use axum::handler::Handler;
 use axum::response::Response;
 
-type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// Handler behind a pointer.
-pub(super) struct BoxedHandler<S>(Arc<dyn Fn(Request, S) -> Answer + Send + Sync>);
+pub(super) struct BoxedHandler<S>(Arc<dyn Fn(Request, S) -> ResponseFuture + Send + Sync>);
 
 impl<S> Clone for BoxedHandler<S> {
     fn clone(&self) -> Self {
@@ -28,9 +28,9 @@ impl<S: 'static> BoxedHandler<S> {
 }
 
 impl<S: 'static> Handler<(), S> for BoxedHandler<S> {
-    type Future = Answer;
+    type Future = ResponseFuture;
 
-    fn call(self, request: Request, state: S) -> Answer {
+    fn call(self, request: Request, state: S) -> ResponseFuture {
         (self.0)(request, state)
     }
 }

@@ -37,14 +37,14 @@ pub(super) struct LogQuery {
     #[serde(default)]
     follow: bool,
     /// Begins with the last bytes of the log, as many as given.
-    #[serde(default = "all_of_it")]
+    #[serde(default = "no_limit")]
     tail_bytes: u64,
     /// Begins after this many bytes of all output of the guest, instead of using `tail_bytes`. Output that is no longer
     /// kept is skipped.
     from: Option<u64>,
 }
 
-fn all_of_it() -> u64 {
+fn no_limit() -> u64 {
     u64::MAX
 }
 

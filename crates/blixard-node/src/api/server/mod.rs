@@ -89,9 +89,9 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 /// Content type of raw bytes.
 const BYTES: &str = "application/octet-stream";
 /// Most requests of one client that are processed at once, including followed logs and open consoles.
-const REQUESTS_A_CLIENT_MAX: usize = 256;
+const REQUESTS_PER_CLIENT_MAX: usize = 256;
 /// Most requests of one member that are processed at once. A member forwards the requests of all its clients.
-const REQUESTS_A_MEMBER_MAX: usize = 4096;
+const REQUESTS_PER_MEMBER_MAX: usize = 4096;
 
 impl Deref for Inner {
     type Target = ApiServices;
@@ -157,7 +157,7 @@ impl Server {
 
     /// Returns the handler of the control API.
     pub(crate) fn handler(&self) -> Handler {
-        let (app, requests) = (self.routes(), Requests::new(REQUESTS_A_CLIENT_MAX));
+        let (app, requests) = (self.routes(), Requests::new(REQUESTS_PER_CLIENT_MAX));
         blixard_transport::handler(move |connection| transport_http::serve(requests.clone(), connection, app.clone()))
     }
 
@@ -168,7 +168,7 @@ impl Server {
 
     /// Returns the handler of requests between members.
     pub(crate) fn peer_handler(&self) -> Handler {
-        let (app, requests) = (peer::router(self.clone()), Requests::new(REQUESTS_A_MEMBER_MAX));
+        let (app, requests) = (peer::router(self.clone()), Requests::new(REQUESTS_PER_MEMBER_MAX));
         blixard_transport::handler(move |connection| transport_http::serve(requests.clone(), connection, app.clone()))
     }
 

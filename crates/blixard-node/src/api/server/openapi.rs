@@ -15,7 +15,7 @@ use blixard_api::{Fault, FaultKind};
 const DEFINITIONS: &str = "/components/schemas";
 
 /// Describes the successful response to a request: its status and its content.
-pub(super) type Answer = fn(&mut SchemaGenerator) -> (u16, Value);
+pub(super) type DescribeResponse = fn(&mut SchemaGenerator) -> (u16, Value);
 
 /// Response with one JSON value.
 pub(super) fn json<T: JsonSchema>(schemas: &mut SchemaGenerator) -> (u16, Value) {
@@ -57,7 +57,7 @@ impl Document {
         (method, path, least): (&str, &str, &str),
         summary: &str,
         describe: impl FnOnce(&mut Operation, &mut SchemaGenerator),
-        answer: Answer,
+        answer: DescribeResponse,
     ) {
         let mut operation = Operation::default();
         describe(&mut operation, &mut self.schemas);

@@ -46,7 +46,7 @@ fn table() -> impl Iterator<Item = Route> {
     const POST: MethodFilter = MethodFilter::POST;
     let own = [
         route(None, GET, "/group", async |State(server): State<Server>| Json(server.inner.raft.view())),
-        route(None, GET, "/standing", async |State(server): State<Server>| Json(server.inner.raft.standing())),
+        route(None, GET, "/standing", async |State(server): State<Server>| Json(server.inner.raft.log_status())),
         route(Some(Admin), GET, "/recovery", recovery::show_for_member),
         route(Some(Admin), POST, "/recovery", recovery::recover_for_member),
         route(None, GET, "/probe", outage::answer_probe),

@@ -44,7 +44,7 @@ async fn survey(server: &Server) -> Result<BTreeMap<NodeId, LogStatus>, Fault> {
     });
     let pending = others.into_iter().map(async |(node, endpoint)| {
         match tokio::time::timeout(SURVEY_TIMEOUT, peer_client::log_status(server, endpoint)).await {
-            Ok(Ok(standing)) => Ok(Some((node, standing))),
+            Ok(Ok(status)) => Ok(Some((node, status))),
             // The node runs, but does not report the state of its log.
             Ok(Err(fault)) if fault.kind != FaultKind::Unavailable => Err(Fault::new(
                 fault.kind,
@@ -54,12 +54,12 @@ async fn survey(server: &Server) -> Result<BTreeMap<NodeId, LogStatus>, Fault> {
         }
     });
     let answers = futures::future::join_all(pending).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    Ok(answers.into_iter().flatten().chain([(me, raft.standing())]).collect())
+    Ok(answers.into_iter().flatten().chain([(me, raft.log_status())]).collect())
 }
 
 async fn plan(server: &Server, lost: Option<&BTreeSet<NodeId>>) -> Result<RecoveryPlan, Fault> {
-    let standings = survey(server).await?;
-    Ok(server.inner.raft.state_at_log_end()?.plan_recovery(&standings, lost)?)
+    let statuses = survey(server).await?;
+    Ok(server.inner.raft.state_at_log_end()?.plan_recovery(&statuses, lost)?)
 }
 
 /// Returns the node with the most up-to-date log, or `None` if it is this one.

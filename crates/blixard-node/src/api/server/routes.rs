@@ -24,7 +24,7 @@ use super::extract::{Inputs, Operation, reader};
 use super::forward::Subject::{self, Image, Leader, Node, Transfer, Vm};
 use super::forward::{self, Forwarding};
 use super::handler::BoxedHandler;
-use super::openapi::{Answer, Document, bytes, json, lines, stream};
+use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
 use super::{
     Server, audit, cache, catalogs, changes, clients, cluster, compare, console, doctor, documents, events, guests,
     images, leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach, recovery, relays,
@@ -47,7 +47,7 @@ struct Route {
     reader: MethodRouter,
     summary: &'static str,
     describe: fn(&mut Operation, &mut SchemaGenerator),
-    answer: Answer,
+    answer: DescribeResponse,
     /// `None` if the queried node calls the handler.
     forwarding: Option<Forwarding>,
 }
@@ -71,7 +71,7 @@ fn route<T: Inputs + 'static>(
     path: &'static str,
     handler: impl Handler<T, Server>,
     summary: &'static str,
-    answer: Answer,
+    answer: DescribeResponse,
 ) -> Route {
     let filter = MethodFilter::try_from(method.clone()).expect("the methods of this table are those of HTTP");
     let (handler, reader) = (on(filter, BoxedHandler::new(handler)), reader::<T>(filter));

@@ -8,7 +8,7 @@ use super::sharing::{OTHER, fails, theirs, ticket};
 use super::*;
 use crate::documents::stored::stored_key;
 use crate::documents::sums::sums;
-use crate::documents::wire::{Answer, Ask, Request};
+use crate::documents::wire::{Ask, DocumentResponse, Request};
 use crate::documents::{DocumentRight, DocumentSize, DocumentTicket, TicketLock};
 use blixard_transport::handler;
 
@@ -101,7 +101,7 @@ async fn a_cluster_that_always_announces_more_entries_is_cut_off() {
     let bind = vec!["127.0.0.1:0".parse().unwrap()];
     let config = TransportConfig { key: SecretKey::generate(), bind, uses_relays: false };
     let transport = Transport::open(config).await.unwrap();
-    let answer = Answer::Entries { sums: sums(&[]), entries: Vec::new(), is_more: true }.encode();
+    let answer = DocumentResponse::Entries { sums: sums(&[]), entries: Vec::new(), is_more: true }.encode();
     let always_more = handler(move |connection| {
         let answer = answer.clone();
         async move {

@@ -6,7 +6,7 @@ use iroh_docs::{Author, ContentStatus, NamespaceSecret, Record, SignedEntry};
 
 use super::*;
 use crate::documents::stored::stored_key;
-use crate::documents::wire::{Answer, Ask, Refused};
+use crate::documents::wire::{Ask, DocumentResponse, Refused};
 use crate::documents::{DocumentRight, DocumentSize, DocumentTicket, KEYS_MAX, follow};
 
 /// Secret of the cluster that joins the document.
@@ -69,7 +69,7 @@ async fn send_request(
     secret: [u8; 32],
     ask: Ask,
     value: &[u8],
-) -> anyhow::Result<Answer> {
+) -> anyhow::Result<DocumentResponse> {
     let connection = from.transport.dial(&to.transport.address(), Protocol::SharedDocuments).await?;
     follow::exchange(&connection, secret, ask, value).await
 }
@@ -109,7 +109,7 @@ async fn a_read_ticket_gives_all_entries_but_no_write_access() {
     let author = Author::from_bytes(&b.key.to_bytes());
     let entry = SignedEntry::from_parts(&NamespaceSecret::from_bytes(&key), &author, stored_key("forged"), record);
     let answer = send_request(&b, &a, ticket.secret, Ask::Give { entry: Box::new(entry) }, b"forged").await.unwrap();
-    assert!(answer == Answer::Given(Err(Refused::ReadOnly)), "the entry was accepted with a read ticket");
+    assert!(answer == DocumentResponse::Given(Err(Refused::ReadOnly)), "the entry was accepted with a read ticket");
     assert_eq!(a.get("forged").await, None);
     a.stop().await;
     b.stop().await;
@@ -172,7 +172,7 @@ async fn a_ticket_gives_access_only_to_its_document_until_it_is_stopped() {
     let hash = BlobHash(*blake3::hash(b"of web").as_bytes());
     for key in ["secret", "public"] {
         let answer = send_request(&b, &a, ticket.secret, Ask::Value { key: name(key), hash }, b"").await.unwrap();
-        assert!(answer == Answer::Value(None), "{key} was given");
+        assert!(answer == DocumentResponse::Value(None), "{key} was given");
     }
     // Entries with the signature of another document, a date too far ahead, a length that is too large, or another
     // value than they name.
@@ -193,12 +193,12 @@ async fn a_ticket_gives_access_only_to_its_document_until_it_is_stopped() {
         (signed(&key, now_us, 5), b"given more", Refused::WrongValue),
     ] {
         let answer = send_request(&b, &a, ticket.secret, Ask::Give { entry }, value).await.unwrap();
-        assert!(answer == Answer::Given(Err(refused)), "{refused:?}");
+        assert!(answer == DocumentResponse::Given(Err(refused)), "{refused:?}");
     }
     assert_eq!(a.get("given").await, None);
     let answer =
         send_request(&b, &a, ticket.secret, Ask::Give { entry: signed(&key, now_us, 5) }, b"given").await.unwrap();
-    assert!(answer == Answer::Given(Ok(())));
+    assert!(answer == DocumentResponse::Given(Ok(())));
     a.has("given", Some("given")).await;
 
     // A stopped ticket also ends the access of a cluster that already follows the document.

@@ -19,9 +19,9 @@ async fn end_of(connection: &Connection) -> String {
 /// Sends bytes to a node that must not answer them. Returns the code and the reason with which the node closed the
 /// connection.
 async fn answer(sharer: &Sharer, bytes: &[u8]) -> String {
-    let stranger = open_transport(SecretKey::generate()).await;
-    stranger.learn(&sharer.transport.address());
-    let connection = stranger.connect(sharer.transport.id(), Protocol::Share).await.unwrap();
+    let unknown_peer = open_transport(SecretKey::generate()).await;
+    unknown_peer.learn(&sharer.transport.address());
+    let connection = unknown_peer.connect(sharer.transport.id(), Protocol::Share).await.unwrap();
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     // The node may close the stream before it has received everything.
     let _ = send.write_all(bytes).await;
@@ -29,7 +29,7 @@ async fn answer(sharer: &Sharer, bytes: &[u8]) -> String {
     let got = tokio::time::timeout(SOON, recv.read_to_end(1 << 20)).await.expect("the stream ends");
     assert!(got.is_err(), "the node sent content: {got:?}");
     let end = end_of(&connection).await;
-    stranger.close().await;
+    unknown_peer.close().await;
     end
 }
 
@@ -75,12 +75,12 @@ async fn silent_clients_are_disconnected_and_do_not_delay_others() {
     let ticket = sharer.share(1, &folder, None).await;
     let mut silent = Vec::new();
     for _ in 0..8 {
-        let stranger = open_transport(SecretKey::generate()).await;
-        stranger.learn(&sharer.transport.address());
-        let connection = stranger.connect(sharer.transport.id(), Protocol::Share).await.unwrap();
+        let unknown_peer = open_transport(SecretKey::generate()).await;
+        unknown_peer.learn(&sharer.transport.address());
+        let connection = unknown_peer.connect(sharer.transport.id(), Protocol::Share).await.unwrap();
         let (mut send, recv) = connection.open_bi().await.unwrap();
         send.write_all(&[1]).await.unwrap();
-        silent.push((stranger, connection, send, recv));
+        silent.push((unknown_peer, connection, send, recv));
     }
     fetcher.fetch(&ticket, "here", false).await.unwrap();
     for (_, connection, ..) in &silent {

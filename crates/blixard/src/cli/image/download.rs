@@ -15,7 +15,7 @@ use super::super::output;
 use super::super::progress::{ByteBar, StatusLine};
 use super::address::{self, Address};
 use super::checksums::{Checksum, Expected, List};
-use super::http::{self, ATTEMPTS_MAX, Answer, Cause, Http, RequestError};
+use super::http::{self, ATTEMPTS_MAX, Cause, DownloadResponse, Http, RequestError};
 use crate::failure::{Exit, Failure};
 
 /// Space that a download leaves free.
@@ -245,7 +245,12 @@ impl Download {
     }
 
     /// Returns an answer with the rest of the file, or with all of it, and the offset at which it begins.
-    async fn request(&self, http: &Http, address: &Address, is_verified: bool) -> anyhow::Result<(Answer, u64)> {
+    async fn request(
+        &self,
+        http: &Http,
+        address: &Address,
+        is_verified: bool,
+    ) -> anyhow::Result<(DownloadResponse, u64)> {
         let version = fs::read_to_string(self.version_path()).ok();
         // The last byte is requested again, so that a complete file is an ordinary case.
         if let Some((version, last)) = version.zip(self.bytes()?.checked_sub(1)) {
@@ -292,7 +297,7 @@ impl Download {
 }
 
 /// Returns the first byte of a partial answer, and the length of the whole file.
-fn content_range(answer: &Answer) -> Option<(u64, Option<u64>)> {
+fn content_range(answer: &DownloadResponse) -> Option<(u64, Option<u64>)> {
     let range = answer.header(CONTENT_RANGE).filter(|_| answer.response.status() == StatusCode::PARTIAL_CONTENT)?;
     let (start, rest) = range.strip_prefix("bytes ")?.split_once('-')?;
     Some((start.parse().ok()?, rest.split_once('/')?.1.parse().ok()))
@@ -300,14 +305,14 @@ fn content_range(answer: &Answer) -> Option<(u64, Option<u64>)> {
 
 /// Returns the values that identify this version of the file, the best first. Mirrors share the time of a file but not
 /// its tag. The time is less exact, so it comes first only if a hash verifies the result.
-fn versions_of(answer: &Answer, is_verified: bool) -> impl Iterator<Item = String> {
+fn versions_of(answer: &DownloadResponse, is_verified: bool) -> impl Iterator<Item = String> {
     let (tag, time) = (answer.header(ETAG).filter(|tag| !tag.starts_with("W/")), answer.header(LAST_MODIFIED));
     let ordered = if is_verified { [time, tag] } else { [tag, time] };
     ordered.into_iter().flatten().filter(|version| version.is_ascii())
 }
 
 /// Returns the paths under which a list of hashes may know the file. A URL such as `get?id=7` has no name of its own.
-fn paths_of(address: &Address, answer: &Answer) -> Vec<Vec<String>> {
+fn paths_of(address: &Address, answer: &DownloadResponse) -> Vec<Vec<String>> {
     let attachment = answer.header(CONTENT_DISPOSITION).and_then(|value| {
         let name = value.split(';').find_map(|part| part.trim().strip_prefix("filename="))?;
         Some(vec![name.trim_matches('"').to_owned()])

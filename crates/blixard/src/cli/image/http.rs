@@ -56,13 +56,13 @@ impl RequestError {
 }
 
 /// Successful response, or one with status 416.
-pub(super) struct Answer {
+pub(super) struct DownloadResponse {
     pub(super) response: Response,
     /// Address that has answered, if the request was redirected.
     pub(super) mirror: Option<Address>,
 }
 
-impl Answer {
+impl DownloadResponse {
     pub(super) fn header(&self, name: HeaderName) -> Option<String> {
         Some(String::from_utf8_lossy(self.response.headers().get(name)?.as_bytes()).into_owned())
     }
@@ -132,7 +132,7 @@ impl Http {
         &self,
         address: &Address,
         headers: &[(HeaderName, String)],
-    ) -> Result<Answer, RequestError> {
+    ) -> Result<DownloadResponse, RequestError> {
         let mut mirror: Option<Address> = None;
         for _ in 0..=REDIRECTS_MAX {
             let current = mirror.clone().unwrap_or_else(|| address.clone());
@@ -146,7 +146,7 @@ impl Http {
                 error
             })?;
 
-            let answer = Answer { response, mirror };
+            let answer = DownloadResponse { response, mirror };
             let next = match (answer.response.status().as_u16(), answer.header(LOCATION)) {
                 (200 | 203 | 206, _) => return Ok(answer),
                 (416, _) if !headers.is_empty() => return Ok(answer),

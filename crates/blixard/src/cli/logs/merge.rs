@@ -134,9 +134,9 @@ impl<'a> Merge<'a> {
 
     /// Shows new lines, and those of nodes that return or join, until an error.
     pub(super) async fn follow(mut self, show: Show<'_>) -> anyhow::Result<()> {
-        let (places, sources) = (Semaphore::new(REQUESTS_MAX), std::mem::take(&mut self.sources));
+        let (slots, sources) = (Semaphore::new(REQUESTS_MAX), std::mem::take(&mut self.sources));
         let mut followed: BTreeSet<NodeId> = sources.iter().map(|source| source.node).collect();
-        let next = |source, count: usize| next_lines(self.client, source, &places, count <= REQUESTS_MAX);
+        let next = |source, count: usize| next_lines(self.client, source, &slots, count <= REQUESTS_MAX);
         let mut reads: FuturesUnordered<_> = sources.into_iter().map(|source| next(source, followed.len())).collect();
         let mut ticks = tokio::time::interval_at(Instant::now() + MEMBERS_EVERY, MEMBERS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -176,13 +176,13 @@ impl<'a> Merge<'a> {
 async fn next_lines(
     client: &Client,
     mut source: Source,
-    places: &Semaphore,
+    slots: &Semaphore,
     may_wait: bool,
 ) -> (Source, Result<(), ClientError>) {
     while source.lines.is_empty() {
-        let (place, was_connected) = (places.acquire().await, source.is_connected());
+        let (slot, was_connected) = (slots.acquire().await, source.is_connected());
         let result = if was_connected { source.read(client, may_wait).await } else { source.connect(client).await };
-        drop(place);
+        drop(slot);
         match result {
             Err(error) if !may_pass(&error) => return (source, Err(error)),
             Err(error) if was_connected => note_missing(source.node, error),

@@ -65,7 +65,7 @@ pub(super) async fn run(node: NodeAddress) -> anyhow::Result<ExitCode> {
 }
 
 /// Answer to a request that a key has caused.
-enum Answer {
+enum ActionResult {
     Power(VmName, Power, Result<Box<VmView>, ClientError>),
     Console(VmName, Result<Box<Console>, ClientError>),
     /// The reason why the other end has closed a console.
@@ -76,7 +76,7 @@ enum Answer {
 struct Top {
     dashboard: Dashboard,
     feed: Feed,
-    requests: JoinSet<Answer>,
+    requests: JoinSet<ActionResult>,
     terminal: Terminal,
     painter: Painter,
     input: mpsc::Receiver<Vec<u8>>,
@@ -194,14 +194,14 @@ impl Top {
                         Power::On => client.start_vm(&name).await,
                         Power::Off => client.stop_vm(&name, &StopVm::default()).await,
                     };
-                    Answer::Power(name, power, answer.map(Box::new))
+                    ActionResult::Power(name, power, answer.map(Box::new))
                 });
             }
             Effect::OpenConsole(name) => {
                 let client = self.feed.client();
                 self.requests.spawn(async move {
                     let answer = client.vm_console(&name).await;
-                    Answer::Console(name, answer.map(Box::new))
+                    ActionResult::Console(name, answer.map(Box::new))
                 });
             }
         }
@@ -209,22 +209,22 @@ impl Top {
     }
 
     /// Takes an answer. Returns an exit code if the dashboard has to end.
-    async fn take_answer(&mut self, answer: Answer) -> anyhow::Result<Option<Exit>> {
+    async fn take_answer(&mut self, answer: ActionResult) -> anyhow::Result<Option<Exit>> {
         match answer {
-            Answer::Power(_, _, Ok(view)) => self.dashboard.await_result(&view),
-            Answer::Power(name, power, Err(error)) => {
+            ActionResult::Power(_, _, Ok(view)) => self.dashboard.await_result(&view),
+            ActionResult::Power(name, power, Err(error)) => {
                 self.dashboard.report_error(power_command(&name, power), &error.into());
             }
             // The user has cancelled the wait.
-            Answer::Console(name, _) if self.dashboard.mode != Mode::Connecting(name.clone()) => {}
-            Answer::Console(name, answer) => {
+            ActionResult::Console(name, _) if self.dashboard.mode != Mode::Connecting(name.clone()) => {}
+            ActionResult::Console(name, answer) => {
                 self.dashboard.mode = Mode::Table;
                 match answer {
                     Ok(console) => return self.show_console(name, *console).await,
                     Err(error) => self.dashboard.report_error(console_command(&name), &error.into()),
                 }
             }
-            Answer::ConsoleClosed(name, error) => self.dashboard.report_error(console_command(&name), &error),
+            ActionResult::ConsoleClosed(name, error) => self.dashboard.report_error(console_command(&name), &error),
         }
         Ok(None)
     }
@@ -255,7 +255,7 @@ impl Top {
                 let client = self.feed.client();
                 self.requests.spawn(async move {
                     let failure = console::closed(&client, &name).await;
-                    Answer::ConsoleClosed(name, failure.into())
+                    ActionResult::ConsoleClosed(name, failure.into())
                 });
             }
         }

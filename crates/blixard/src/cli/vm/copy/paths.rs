@@ -52,15 +52,15 @@ pub(super) fn parse(words: &[OsString], exists: impl Fn(&Path) -> bool) -> anyho
         false => Place::parse(word),
     };
 
-    let mut places = words.iter().map(place).collect::<anyhow::Result<Vec<_>>>()?;
-    let target = places.pop().expect("clap requires two paths");
+    let mut locations = words.iter().map(place).collect::<anyhow::Result<Vec<_>>>()?;
+    let target = locations.pop().expect("clap requires two paths");
     if target.guest.is_none()
-        && let Some(local) = places.iter().find(|source| source.guest.is_none())
+        && let Some(local) = locations.iter().find(|source| source.guest.is_none())
     {
         let message = format!("neither {} nor {} is in a VM", local.path.display(), target.path.display());
         bail!(Failure::usage(message).next_step("write a path in a VM as NAME:PATH, as in web:/var/www"));
     }
-    Ok((places, target))
+    Ok((locations, target))
 }
 
 /// Returns the last component of a path, or `None` if the path names the content of a folder, as `site/.` does.
