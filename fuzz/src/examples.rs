@@ -398,6 +398,19 @@ pub(crate) fn requests() -> Examples {
             head("POST /v1/vms", chunked)
                 + "38\r\n{\"name\":\"web\",\"image\":\"tiny\",\"vcpus\":1,\"memory_mib\":128}\r\n0\r\n\r\n",
         ),
+        ("definitions", head("GET /v1/definitions?label=team%3Dshop&label=db", "")),
+        (
+            "definition_delete",
+            head("DELETE /v1/definitions/web?dry_run=true&revision=0f0e0d0c0b0a09080706050403020100", ""),
+        ),
+        (
+            "definition",
+            with_body(
+                "PUT /v1/definitions/web",
+                json!({ "definition": { "name": "web", "image": "tiny", "memory": "1.5G", "restart": "on-failure:2",
+                    "network_cards": [{ "publish": ["[::1]:80:80/tcp"] }] }, "dry_run": true }),
+            ),
+        ),
         ("vm_stop", with_body("POST /v1/vms/web/stop", json!({ "timeout_ms": 10 }))),
         ("vm_logs", head("GET /v1/vms/web/logs?follow=true&tail_bytes=100", "")),
         ("vm_console", head("GET /v1/vms/web/console?console=0f0e0d0c0b0a09080706050403020100&shown=4096", "")),

@@ -6,6 +6,7 @@ mod catalogs;
 mod cluster;
 mod connect;
 mod console;
+mod definitions;
 mod documents;
 mod guests;
 mod local;
@@ -368,7 +369,7 @@ impl Client {
         self.stream(&format!("/v1/images/{name}/parts/{part}")).await
     }
 
-    /// Creates a vm.
+    /// Creates a vm with the properties of release 0.1.0. [`Client::put_definition`] takes all properties.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -381,7 +382,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn vms(&self, stale: bool) -> Result<Vec<VmView>, ClientError> {
-        self.get(&format!("/v1/vms?stale={stale}{}", self.fallback_query('&'))).await
+        self.vms_with_labels(stale, &[]).await
     }
 
     /// Returns a vm, with the live state that its node reports.

@@ -19,6 +19,7 @@ pub mod bootstrap;
 mod client;
 pub mod console;
 mod fault;
+pub mod first_boot;
 pub mod headers;
 mod proxy;
 pub mod ssh;

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use blixard_core::{
     AuditOperation, BlobHash, BootMode, ClientRole, ClusterId, ConfigSource, Desired, EndpointId, GuestReport, ImageId,
-    ImageKind, ImageName, Manifest, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed, Settings,
-    Strategy, UnixMs, VmId, VmName, VmPhase, limits,
+    ImageKind, ImageName, Manifest, Mebibytes, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed,
+    Settings, Strategy, UnixMs, VmDefinition, VmId, VmName, VmPhase, limits,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,7 @@ mod changes;
 mod compare;
 mod confinement;
 mod dashboard;
+mod definitions;
 mod doctor;
 mod documents;
 mod events;
@@ -39,6 +40,7 @@ pub use changes::*;
 pub use compare::*;
 pub use confinement::*;
 pub use dashboard::*;
+pub use definitions::*;
 pub use doctor::*;
 pub use documents::*;
 pub use events::*;
@@ -177,8 +179,11 @@ pub struct AuditView {
     pub client_name: Option<String>,
     /// Node that requested the write: the one that created the cluster, or that admitted another node.
     pub node: Option<NodeId>,
-    /// Kind of the write.
+    /// Kind of the write, among those of release 0.1.0.
     pub deed: AuditOperation,
+    /// Name of what was requested, such as `rename vm`. Nodes before release 0.3.0 leave it out.
+    #[serde(default)]
+    pub action: Option<String>,
     /// Object of the write: a name or an id, and details that distinguish it from similar writes.
     pub object: String,
     /// Reason for the rejection; `null` if the write was carried out.
@@ -274,7 +279,7 @@ pub struct BootView {
     pub is_whole: bool,
 }
 
-/// Request to create a vm.
+/// Request to create a vm, with the properties of release 0.1.0. A definition has all properties.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVm {
@@ -301,7 +306,7 @@ pub struct CreateVm {
     pub seed: Seed,
     /// Labels that the node must have.
     #[serde(default)]
-    #[schemars(schema_with = "labels")]
+    #[schemars(schema_with = "limits::labels_schema")]
     pub require: BTreeMap<String, String>,
     /// Anti-affinity group. Vms of one group are placed on different nodes.
     #[serde(default)]
@@ -334,16 +339,25 @@ fn yes() -> bool {
     true
 }
 
-/// Schema of labels, as far as a JSON schema can express which ones are valid.
-fn labels(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-    schemars::json_schema!({
-        "type": "object",
-        "maxProperties": limits::LABELS_MAX,
-        "propertyNames": { "pattern": limits::LABEL_KEY_PATTERN, "maxLength": limits::LABEL_KEY_CHARS_MAX },
-        "additionalProperties": {
-            "type": "string", "pattern": limits::LINE_PATTERN, "maxLength": limits::LABEL_VALUE_CHARS_MAX,
-        },
-    })
+impl From<CreateVm> for VmDefinition {
+    fn from(request: CreateVm) -> Self {
+        let mut definition = Self::new(request.name, request.image);
+        (definition.vcpus, definition.memory) = (request.vcpus, Mebibytes(request.memory_mib));
+        if let Some(mib) = request.disk_mib {
+            definition.set_disk_size(Mebibytes(mib));
+        }
+        definition.publish(&request.publish);
+        (definition.restart, definition.lazy) = (request.restart, request.lazy);
+
+        let first_boot = &mut definition.first_boot;
+        (first_boot.user_data, first_boot.ssh_keys) = (request.seed.user_data, request.seed.ssh_keys);
+        first_boot.files = request.config_files;
+
+        let placement = &mut definition.placement;
+        (placement.node, placement.require) = (request.node, request.require);
+        (placement.anti_affinity, placement.strategy) = (request.anti_affinity, request.strategy);
+        definition
+    }
 }
 
 /// Request to stop or restart a vm.

@@ -9,19 +9,22 @@
 
 mod audit;
 mod cluster;
+mod definitions;
+mod guests;
 mod history;
 mod images;
 mod level;
 mod nodes;
 mod notifications;
+mod released;
 mod tokens;
-mod vm_changes;
 mod vms;
 
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
     Actor, Answer, Change, Client, ClientRole, Command, EndpointId, NodeId, Outcome, Rejection, RequestKey, State,
 };
+pub use definitions::DefinitionPlan;
 
 impl State {
     /// Applies a command.
@@ -95,7 +98,7 @@ impl State {
             Change::StartVm(id) => self.start_vm(*id),
             Change::StopVm { id, timeout_ms } => self.stop_vm(*id, *timeout_ms),
             Change::RestartVm { id, timeout_ms } => self.restart_vm(*id, *timeout_ms),
-            Change::DeleteVm(id) => self.delete_vm(*id),
+            Change::DeleteVm(id) => self.delete_vm(*id, None),
             Change::PlaceVm { id, node, epoch } => self.place_vm(*id, *node, *epoch),
             Change::ReportVm { id, node, observed } => {
                 check_reporter(by, *node)?;
@@ -152,6 +155,8 @@ impl State {
                 check_reporter(by, *node)?;
                 self.report_disk(*node, *is_full, *free_mib, at)
             }
+            Change::DefineVm(command) => self.define_vm(command, at),
+            Change::DeleteVmAt { id, revision } => self.delete_vm(*id, Some(*revision)),
         }
     }
 

@@ -172,6 +172,23 @@ pub struct AuditEntry {
     pub rejection: Option<Rejection>,
 }
 
+impl AuditEntry {
+    /// Returns the name of what was requested, such as `rename vm`. Several kinds of request share the operation
+    /// [`AuditOperation::ChangeSettings`], because older releases cannot decode a new one. Their objects differ.
+    pub fn action(&self) -> String {
+        let words: Vec<&str> = self.object.split(' ').collect();
+        let action = match words[..] {
+            _ if self.deed != AuditOperation::ChangeSettings => None,
+            [vm, name] if vm.starts_with("vm=") && name.starts_with("name=") => Some("rename vm"),
+            [vm, ..] if vm.starts_with("vm=") => Some("change vm"),
+            [recipient, "added", ..] if recipient.starts_with("recipient=") => Some("add recipient"),
+            [recipient, "removed"] if recipient.starts_with("recipient=") => Some("remove recipient"),
+            _ => None,
+        };
+        action.map_or_else(|| self.deed.to_string(), str::to_owned)
+    }
+}
+
 /// The audit trail.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Audit {

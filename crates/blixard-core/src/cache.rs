@@ -70,7 +70,7 @@ impl State {
     pub fn may_release(&self, image: ImageId, node: NodeId) -> Result<usize, KeepReason> {
         let needed_there = |vm: &&crate::Vm| match vm.placement {
             Some(placement) => placement.node == node,
-            None => vm.spec.node == Some(node),
+            None => self.definition(vm).placement.node == Some(node),
         };
         let vms: Vec<_> = self.vms_using(image).filter(needed_there).map(|vm| &vm.name).collect();
         if !vms.is_empty() {

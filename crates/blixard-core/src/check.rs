@@ -14,7 +14,8 @@ use crate::limits::{
 use crate::notification::awaits;
 use crate::prefetch::SITES_MAX;
 use crate::{
-    AUDIT_MAX, ClientRole, Image, NodeId, Notifications, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Power, State, Vm,
+    AUDIT_MAX, ClientRole, FeatureLevel, Image, NodeId, Notifications, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Power,
+    State, Vm,
 };
 
 type Check = Result<(), String>;
@@ -68,9 +69,10 @@ impl State {
         let is_awaited = |notification| recipients.values().any(|known| awaits(known, notification));
         ensure(queue.iter().all(is_awaited), || "a notification waits for no recipient".into())?;
         ensure(full_disks.iter().all(|node| self.nodes.contains_key(node)), || "a full disk has no node".into())?;
-        let are_of_vms = self.vm_options.keys().chain(self.guests.keys()).all(|id| self.vms.contains_key(id));
+        let are_of_vms = self.guests.keys().all(|id| self.vms.contains_key(id));
         let are_of_images = self.boot_modes.keys().all(|id| self.images.contains_key(id));
         ensure(are_of_vms && are_of_images, || "there are details of an unknown vm or image".into())?;
+        self.check_definitions()?;
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
         ensure(names.len() == self.vms.len(), || "two vms have one name".into())?;
         self.vms.iter().try_for_each(|(id, vm)| {
@@ -150,8 +152,10 @@ impl State {
 
     fn check_vm(&self, vm: &Vm) -> Check {
         let name = &vm.name;
-        let image = self.images.get(&vm.spec.image).ok_or_else(|| format!("the image of vm {name} is unknown"))?;
-        limits::spec(&vm.spec, image).map_err(|broken| format!("vm {name}: {broken}"))?;
+        let image = self.images.get(&vm.image()).ok_or_else(|| format!("the image of vm {name} is unknown"))?;
+        let definition = self.definition(vm);
+        crate::definition::check::definition(&definition, vm.config_files(), image)
+            .map_err(|broken| format!("vm {name}: {broken}"))?;
         ensure(vm.desired.power == Power::Off || vm.desired.run > 0, || {
             format!("vm {name} is on, but was never started")
         })?;
@@ -161,9 +165,10 @@ impl State {
         };
         ensure(placement.epoch == vm.epoch && vm.epoch > 0, || format!("vm {name} has two epochs"))?;
         ensure(self.nodes.contains_key(&placement.node), || format!("vm {name} is on a node that is not a member"))?;
-        ensure(vm.spec.node.is_none_or(|pinned| pinned == placement.node), || {
-            format!("vm {name} is not on the node that it is pinned to")
-        })?;
+        ensure(
+            self.may_change_rules() || definition.placement.node.is_none_or(|pinned| pinned == placement.node),
+            || format!("vm {name} is not on the node that it is pinned to"),
+        )?;
         if let Some(observed) = &vm.observed {
             ensure(observed.epoch == vm.epoch, || format!("the report on vm {name} is stale"))?;
             ensure(observed.run <= vm.desired.run, || {
@@ -171,6 +176,11 @@ impl State {
             })?;
         }
         ensure(!vm.desired.deleting || vm.desired.power == Power::Off, || format!("vm {name} is on and being deleted"))
+    }
+
+    /// Returns true if the placement rules of a VM may have changed after it was placed.
+    fn may_change_rules(&self) -> bool {
+        self.level >= FeatureLevel::THIRD
     }
 
     /// Checks that vms on one node share neither an anti-affinity group nor a published port.
@@ -185,11 +195,12 @@ impl State {
             let mut groups = BTreeSet::new();
             let mut ports = Vec::new();
             for vm in vms {
-                let group = vm.spec.anti_affinity.as_ref();
-                ensure(group.is_none_or(|group| groups.insert(group)), || {
+                let definition = self.definition(vm);
+                let group = definition.placement.anti_affinity.clone();
+                ensure(self.may_change_rules() || group.is_none_or(|group| groups.insert(group)), || {
                     format!("two vms of one anti-affinity group are on node {node}")
                 })?;
-                for port in &vm.spec.publish {
+                for port in definition.ports() {
                     ensure(!ports.iter().any(|taken| port.collides_with(taken)), || {
                         format!("{port} of node {node} is published twice")
                     })?;

@@ -3,12 +3,14 @@
 //! The scheduler uses it to decide, apply uses it to check a decision before it takes effect, and `vm explain` shows it
 //! to users. All three get the same answer from the same code.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Capacity, Node, NodeId, PublishedPort, Resources, State, Strategy, Vm, VmName};
+use crate::definition::Record;
+use crate::{Capacity, Node, NodeId, PublishedPort, Resources, State, Strategy, Vm, VmDefinition, VmName};
 
 /// One whole, for shares in millionths.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -172,18 +174,18 @@ impl fmt::Display for Fit {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Load<'a> {
     used: Resources,
-    vms: Vec<&'a Vm>,
+    vms: Vec<Cow<'a, VmDefinition>>,
 }
 
 impl<'a> Load<'a> {
-    pub(crate) fn add(&mut self, vm: &'a Vm) {
-        self.used = self.used.plus(vm.spec.resources());
-        self.vms.push(vm);
+    pub(crate) fn add(&mut self, state: &'a State, vm: &Vm) {
+        self.used = self.used.plus(vm.reserved());
+        self.vms.push(state.definition(vm));
     }
 
     /// Returns the largest of the three shares that would be reserved, in millionths.
     fn fullness_ppm(&self, capacity: &Capacity, vm: &Vm) -> u64 {
-        let used = self.used.plus(vm.spec.resources());
+        let used = self.used.plus(vm.reserved());
         let offered = capacity.allocatable();
         let share = |used: u64, offered: u64| match (used, offered) {
             (0, _) => 0,
@@ -202,7 +204,7 @@ impl State {
         let mut loads: BTreeMap<NodeId, Load<'_>> = self.nodes.keys().map(|id| (*id, Load::default())).collect();
         for vm in self.vms.values().filter(|vm| excluded.is_none_or(|excluded| excluded.id != vm.id)) {
             if let Some(load) = vm.placement.and_then(|placement| loads.get_mut(&placement.node)) {
-                load.add(vm);
+                load.add(self, vm);
             }
         }
         loads
@@ -211,16 +213,27 @@ impl State {
     /// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
     pub(crate) fn can_carry(&self, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
         let mut load = Load::default();
-        self.vms_on(node.id).for_each(|placed| load.add(placed));
+        self.vms_on(node.id).for_each(|placed| load.add(self, placed));
         self.fit(node, vm, &load, None)
     }
 
     /// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
     /// that has shrunk can still be changed.
-    pub(crate) fn can_grow(&self, node: &Node, before: &Vm, after: &Vm) -> Result<(), RefusalReason> {
-        self.vms_on(node.id).filter(|other| other.id != after.id).try_for_each(|other| check_ports(after, other))?;
-        let more = after.spec.resources().minus(before.spec.resources());
+    pub(crate) fn can_grow(&self, node: &Node, before: &Vm, after: &Record) -> Result<(), RefusalReason> {
+        self.neighbours(node, before).try_for_each(|other| check_ports(&after.definition, &other))?;
+        let more = after.vm.reserved().minus(before.reserved());
         check_resources(node.capacity.allocatable(), self.used_on(node.id), more)
+    }
+
+    /// Returns the first placement rule of a definition that the VM's own node does not meet.
+    pub(crate) fn breaks_rules(&self, node: &Node, vm: &Vm, definition: &VmDefinition) -> Option<RefusalReason> {
+        let groups = || self.neighbours(node, vm).try_for_each(|other| check_group(definition, &other));
+        check_node(definition, node).and_then(|()| groups()).err()
+    }
+
+    /// Returns the definitions of the other VMs on a node.
+    fn neighbours(&self, node: &Node, vm: &Vm) -> impl Iterator<Item = Cow<'_, VmDefinition>> {
+        self.vms_on(node.id).filter(|other| other.id != vm.id).map(|other| self.definition(other))
     }
 
     /// Checks that a node can carry a vm on top of a load, and returns the first reason against it. Reasons that users
@@ -236,38 +249,23 @@ impl State {
         if vm.desired.deleting {
             return Err(RefusalReason::Deleting);
         }
-        if let Some(pinned) = vm.spec.node.filter(|pinned| *pinned != node.id) {
-            return Err(RefusalReason::PinnedElsewhere { node: pinned });
-        }
-        for (key, wanted) in &vm.spec.require {
-            let found = node.labels.get(key);
-            if found != Some(wanted) {
-                return Err(RefusalReason::LabelMissing {
-                    key: key.clone(),
-                    wanted: wanted.clone(),
-                    found: found.cloned(),
-                });
-            }
-        }
+        let definition = self.definition(vm);
+        check_node(&definition, node)?;
         if !is_reachable(&node.id) {
             return Err(RefusalReason::NotReachable);
         }
         for other in &load.vms {
-            if let Some(group) =
-                vm.spec.anti_affinity.as_ref().filter(|_| vm.spec.anti_affinity == other.spec.anti_affinity)
-            {
-                return Err(RefusalReason::AntiAffinity { group: group.clone(), vm: other.name.clone() });
-            }
-            check_ports(vm, other)?;
+            check_group(&definition, other)?;
+            check_ports(&definition, other)?;
         }
         let holds_image = self.image_for(node, vm, is_reachable)?;
-        check_resources(node.capacity.allocatable(), load.used, vm.spec.resources())?;
+        check_resources(node.capacity.allocatable(), load.used, vm.reserved())?;
         Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
     }
 
     /// Returns true if the node holds the vm's image, and false if it can fetch it. Refuses a node that can do neither.
     fn image_for(&self, node: &Node, vm: &Vm, is_reachable: impl Fn(&NodeId) -> bool) -> Result<bool, RefusalReason> {
-        let image = self.images.get(&vm.spec.image).ok_or(RefusalReason::ImageNowhere)?;
+        let image = self.images.get(&vm.image()).ok_or(RefusalReason::ImageNowhere)?;
         if image.holders.contains(&node.id) {
             return Ok(true);
         }
@@ -280,9 +278,30 @@ impl State {
     }
 }
 
-fn check_ports(vm: &Vm, other: &Vm) -> Result<(), RefusalReason> {
-    let collides = |port: &&PublishedPort| other.spec.publish.iter().any(|taken| taken.collides_with(port));
-    match vm.spec.publish.iter().find(collides) {
+fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
+    if let Some(pinned) = vm.placement.node.filter(|pinned| *pinned != node.id) {
+        return Err(RefusalReason::PinnedElsewhere { node: pinned });
+    }
+    match vm.placement.require.iter().find(|(key, wanted)| node.labels.get(*key) != Some(*wanted)) {
+        Some((key, wanted)) => {
+            let found = node.labels.get(key).cloned();
+            Err(RefusalReason::LabelMissing { key: key.clone(), wanted: wanted.clone(), found })
+        }
+        None => Ok(()),
+    }
+}
+
+fn check_group(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
+    match &vm.placement.anti_affinity {
+        Some(group) if other.placement.anti_affinity.as_ref() == Some(group) => {
+            Err(RefusalReason::AntiAffinity { group: group.clone(), vm: other.name.clone() })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_ports(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
+    match vm.ports().find(|port| other.ports().any(|taken| taken.collides_with(port))) {
         Some(port) => Err(RefusalReason::PortTaken { port: *port, vm: other.name.clone() }),
         None => Ok(()),
     }

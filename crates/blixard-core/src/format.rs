@@ -33,6 +33,7 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.level),
         decode: |state, json| from_json(json).map(|value| state.level = value),
     },
+    #[allow(deprecated, reason = "snapshots have this form")]
     Section {
         name: "vm_options",
         encode: |state| unless_default(&state.vm_options),
@@ -52,6 +53,11 @@ const SECTIONS: &[Section] = &[
         name: "notifications",
         encode: |state| unless_default(&state.notifications),
         decode: |state, json| from_json(json).map(|value| state.notifications = value),
+    },
+    Section {
+        name: "definitions",
+        encode: |state| unless_default(&state.definition_additions()),
+        decode: |state, json| state.restore_additions(from_json(json)?).map_err(DecodeError::Unknown),
     },
 ];
 
@@ -115,10 +121,8 @@ impl State {
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (format, body) = split_format(bytes)?;
-        if format == POSTCARD {
-            return from_postcard(body);
-        }
-        let (mut state, sections): (Self, Vec<(&str, &[u8])>) = from_postcard(body)?;
+        let (mut state, sections): (Self, Vec<(&str, &[u8])>) =
+            if format == POSTCARD { (from_postcard(body)?, Vec::new()) } else { from_postcard(body)? };
         let mut known = SECTIONS.iter();
         for (name, json) in sections {
             let section = known.find(|section| section.name == name);
@@ -126,6 +130,7 @@ impl State {
             (section.decode)(&mut state, json)?;
         }
         check_format(format, state.level)?;
+        state.restore_definitions();
         Ok(state)
     }
 

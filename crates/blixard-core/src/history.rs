@@ -10,7 +10,9 @@ use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Actor, ClientRole, FeatureLevel, ImageId, ImageName, NodeId, Settings, TokenId, UnixMs, VmId, VmName};
+use crate::{
+    Actor, ClientRole, FeatureLevel, ImageId, ImageName, NodeId, RecipientName, Settings, TokenId, UnixMs, VmId, VmName,
+};
 
 /// Event in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -242,6 +244,30 @@ pub enum EventKind {
         /// The new level.
         level: FeatureLevel,
     },
+    /// The definition of a VM was changed.
+    VmChanged {
+        /// The VM.
+        vm: VmName,
+        /// Names of the changed properties.
+        properties: String,
+    },
+    /// A VM got another name.
+    VmRenamed {
+        /// The VM, by its new name.
+        vm: VmName,
+        /// Its old name.
+        from: VmName,
+    },
+    /// A recipient of notifications was added.
+    RecipientAdded {
+        /// Its name.
+        name: RecipientName,
+    },
+    /// A recipient of notifications was removed.
+    RecipientRemoved {
+        /// Its name.
+        name: RecipientName,
+    },
 }
 
 /// Order of a user to a vm.
@@ -295,6 +321,10 @@ impl EventKind {
             Self::Recovered { .. } => "cluster recovered",
             Self::PathChanged { .. } => "path changed",
             Self::LevelRaised { .. } => "level raised",
+            Self::VmChanged { .. } => "vm changed",
+            Self::VmRenamed { .. } => "vm renamed",
+            Self::RecipientAdded { .. } => "recipient added",
+            Self::RecipientRemoved { .. } => "recipient removed",
         }
     }
 
@@ -309,6 +339,8 @@ impl EventKind {
             | Self::VmFailed { vm, .. }
             | Self::VmAdopted { vm, .. }
             | Self::VmLost { vm, .. }
+            | Self::VmChanged { vm, .. }
+            | Self::VmRenamed { vm, .. }
             | Self::VmDeleted { vm } => Some(vm),
             _ => None,
         }

@@ -126,6 +126,10 @@ bytes_id!(
     RequestId, 16, "a request id"
 );
 bytes_id!(
+    /// Hash of the definition of a VM, which tells one version of it from another.
+    Revision, 16, "a revision"
+);
+bytes_id!(
     /// First half of the BLAKE3 hash of a request: its operation, its arguments and its client.
     ContentHash, 16, "a content hash"
 );

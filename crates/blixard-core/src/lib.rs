@@ -16,6 +16,8 @@ pub mod chunks;
 mod command;
 mod consensus_error;
 mod copies;
+mod definition;
+mod definition_store;
 mod document;
 mod fit;
 mod format;
@@ -43,12 +45,17 @@ mod vm_options;
 mod zones;
 
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
+pub use apply::DefinitionPlan;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
+pub use definition::{
+    Applies, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot, Mebibytes, PlacementRules,
+    VmDefinition,
+};
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
     GuestPath, GuestPathError,
@@ -58,8 +65,8 @@ pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, EndpointId, ImageId, NodeId, ParseIdError, RequestId, SecretHash, ShareId,
-    TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, EndpointId, ImageId, NodeId, ParseIdError, RequestId, Revision, SecretHash,
+    ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
@@ -77,10 +84,14 @@ pub use schedule::{NodeVerdict, Verdict};
 pub use state::State;
 pub use vm::{
     Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort, RestartPolicy, Seed, Strategy,
-    Vm, VmName, VmPhase, VmSpec,
+    Vm, VmName, VmPhase,
 };
-pub use vm_options::{BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange, VmOptions};
+pub use vm_options::{BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange};
 pub use zones::Zone;
+
+// Forms of a VM in releases 0.1.0 and 0.2.0.
+#[allow(deprecated, reason = "released items stay")]
+pub use {vm::VmSpec, vm_options::VmOptions};
 
 // Names of release 0.1.0.
 #[doc(hidden)]

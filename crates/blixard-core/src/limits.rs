@@ -8,10 +8,7 @@ use std::collections::BTreeMap;
 use crate::audit::OBJECT_CHARS_MAX;
 use crate::chunks::INDEX_BYTES_MAX;
 use crate::node::{COPIES_MAX, VOTERS_ALLOWED};
-use crate::{
-    AuditOperation, Client, ConfigFile, Image, Manifest, Node, Part, PrefetchReason, PublishedPort, Rejection, Seed,
-    Settings, Token, UnixMs, VmSpec,
-};
+use crate::{AuditOperation, Client, Image, Manifest, Node, Part, PrefetchReason, Rejection, Settings, Token, UnixMs};
 
 // Limits that a type needs for its schema or its errors are defined beside the type.
 pub use crate::document::{DOCUMENT_KEY_BYTES_MAX, GUEST_PATH_BYTES_MAX};
@@ -75,6 +72,10 @@ pub const WORD_CHARS_MAX: usize = 63;
 pub const DESCRIPTION_CHARS_MAX: usize = 255;
 /// Addresses of one guest in the state. A guest with containers has many more, which are of no use outside of it.
 pub const GUEST_ADDRESSES_MAX: usize = 4;
+/// Disks of one VM. No driver attaches more.
+pub const DISKS_MAX: usize = 1;
+/// Network cards of one VM. No driver attaches more.
+pub const NETWORK_CARDS_MAX: usize = 1;
 /// Published ports of one vm.
 pub const PUBLISH_MAX: usize = 64;
 /// Virtual processors of one vm in the state.
@@ -109,7 +110,7 @@ pub const REASON_BYTES_MAX: usize = 1024;
 /// Names listed in one rejection. The state stores answers, so they have to be short.
 const NAMES_LISTED_MAX: usize = 5;
 
-type Checked = Result<(), Rejection>;
+pub(crate) type Checked = Result<(), Rejection>;
 
 pub(crate) fn invalid<T>(text: String) -> Result<T, Rejection> {
     Err(Rejection::Invalid(text))
@@ -135,12 +136,12 @@ pub(crate) fn listed<T: ToString>(names: impl Iterator<Item = T>) -> String {
     if more == 0 { shown } else { format!("{shown} and {more} more") }
 }
 
-fn text(what: &str, value: &str, bytes_max: usize) -> Checked {
+pub(crate) fn text(what: &str, value: &str, bytes_max: usize) -> Checked {
     plain(what, value, (value.len(), "bytes", bytes_max))
 }
 
 /// Checks text written by users. The limit counts characters, as users and JSON schemas do, not bytes.
-fn word(what: &str, value: &str, chars_max: usize) -> Checked {
+pub(crate) fn word(what: &str, value: &str, chars_max: usize) -> Checked {
     plain(what, value, (value.chars().count(), "characters", chars_max))
 }
 
@@ -173,6 +174,16 @@ pub(crate) fn labels(labels: &BTreeMap<String, String>) -> Checked {
         }
     }
     Ok(())
+}
+
+/// Returns the schema of labels, as far as a JSON schema can express which ones are valid.
+pub fn labels_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({
+        "type": "object",
+        "maxProperties": LABELS_MAX,
+        "propertyNames": { "pattern": LABEL_KEY_PATTERN, "maxLength": LABEL_KEY_CHARS_MAX },
+        "additionalProperties": { "type": "string", "pattern": LINE_PATTERN, "maxLength": LABEL_VALUE_CHARS_MAX },
+    })
 }
 
 pub(crate) fn settings(settings: &Settings) -> Checked {
@@ -267,73 +278,6 @@ pub fn manifest(manifest: &Manifest) -> Result<(), Rejection> {
                 ));
             }
         }
-    }
-    Ok(())
-}
-
-pub(crate) fn spec(spec: &VmSpec, image: &Image) -> Checked {
-    if !(1..=VCPUS_MAX).contains(&spec.vcpus) {
-        return invalid(format!("{} vcpus are not possible: choose 1 to {VCPUS_MAX}", spec.vcpus));
-    }
-    if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&spec.memory_mib) {
-        let mib = spec.memory_mib;
-        return invalid(format!("{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"));
-    }
-    // A disk smaller than the image's disk would cut off the end of the guest's file system.
-    let base_mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
-    if !(base_mib..=DISK_MIB_MAX).contains(&spec.disk_mib) {
-        let mib = spec.disk_mib;
-        return invalid(format!("a disk of {mib} MiB is not possible: choose {base_mib} to {DISK_MIB_MAX} MiB"));
-    }
-    publish(&spec.publish)?;
-    config_files(&spec.config_files)?;
-    seed(&spec.seed, &spec.config_files)?;
-    labels(&spec.require)?;
-    if let Some(group) = &spec.anti_affinity {
-        word("the anti-affinity group", group, WORD_CHARS_MAX)?;
-    }
-    Ok(())
-}
-
-pub(crate) fn description(text: &str) -> Checked {
-    if text.is_empty() { Ok(()) } else { word("the description", text, DESCRIPTION_CHARS_MAX) }
-}
-
-fn publish(ports: &[PublishedPort]) -> Checked {
-    at_most("published ports", ports.len(), PUBLISH_MAX)?;
-    for (index, port) in ports.iter().enumerate() {
-        if port.host_port == 0 || port.guest_port == 0 {
-            return invalid(format!("{port} is not a published port: ports are 1 to 65535"));
-        }
-        if let Some(other) = ports.iter().take(index).find(|other| other.collides_with(port)) {
-            return invalid(format!("the published ports {other} and {port} cannot both listen on the host"));
-        }
-    }
-    Ok(())
-}
-
-fn config_files(files: &[ConfigFile]) -> Checked {
-    at_most("files from documents", files.len(), CONFIG_FILES_MAX)?;
-    for (index, file) in files.iter().enumerate() {
-        let path = &file.source.path;
-        if files.iter().take(index).any(|other| other.source.path == *path) {
-            return invalid(format!("{path} is named twice among the files from documents"));
-        }
-    }
-    Ok(())
-}
-
-fn seed(seed: &Seed, files: &[ConfigFile]) -> Checked {
-    at_most("ssh keys", seed.ssh_keys.len(), SSH_KEYS_MAX)?;
-    for key in &seed.ssh_keys {
-        text("an ssh key", key, SEED_BYTES_MAX)?;
-    }
-    let keys: usize = seed.ssh_keys.iter().map(String::len).sum();
-    let files: usize = files.iter().map(|file| file.content.len()).sum();
-    let bytes = keys.saturating_add(seed.user_data.as_ref().map_or(0, String::len)).saturating_add(files);
-    if bytes > SEED_BYTES_MAX {
-        let given = if files == 0 { "user data and ssh keys" } else { "user data, ssh keys and files from documents" };
-        return invalid(format!("{given} are {bytes} bytes; at most {SEED_BYTES_MAX} are allowed"));
     }
     Ok(())
 }

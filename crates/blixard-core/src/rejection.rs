@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterId, ImageName, NodeId, RecipientName, TokenId, VmName};
+use crate::{ClusterId, ImageName, NodeId, RecipientName, Revision, TokenId, VmName};
 
 /// Reason why a command was rejected, with advice for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -145,4 +145,18 @@ pub enum Rejection {
     /// No recipient of notifications has the name.
     #[error("there is no recipient named {0}: see `blixard notify list`")]
     UnknownRecipient(RecipientName),
+    /// The VM has another definition than the one that the request expects.
+    #[error("VM {vm} was changed since it was read, and has revision {revision}: read it again")]
+    StaleRevision {
+        /// The VM.
+        vm: VmName,
+        /// Its present revision.
+        revision: Revision,
+    },
+    /// The request is well formed, but the objects that it names do not allow it.
+    #[error("{0}")]
+    Impossible(String),
+    /// The VM is protected against deletion.
+    #[error("VM {0} is protected: `blixard vm set {0} --protect=off` allows its deletion")]
+    VmProtected(VmName),
 }

@@ -139,21 +139,23 @@ impl State {
     /// Chooses the node for a vm and adds the vm to its load. This is the first node of the [`ranking`](Self::ranking),
     /// found without storing the others: many vms may wait for long, and each is examined in every round.
     fn choose<'a>(&'a self, vm: &'a Vm, loads: &mut Loads<'a>, reachable: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let strategy = self.definition(vm).placement.strategy;
         let cost = |(id, load): (&NodeId, &Load<'_>)| {
             let fit = self.fit(self.nodes.get(id)?, vm, load, Some(reachable)).ok()?;
-            Some((fit.cost(vm.spec.strategy), *id))
+            Some((fit.cost(strategy), *id))
         };
         let (_, node) = loads.iter().filter_map(cost).min()?;
-        loads.get_mut(&node)?.add(vm);
+        loads.get_mut(&node)?.add(self, vm);
         Some(node)
     }
 
     fn ranking(&self, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Ranking {
+        let strategy = self.definition(vm).placement.strategy;
         let mut ranking = Ranking { fits: Vec::new(), refused: BTreeMap::new() };
         for (id, load) in loads {
             let Some(node) = self.nodes.get(id) else { continue };
             match self.fit(node, vm, load, Some(reachable)) {
-                Ok(fit) => ranking.fits.push((fit.cost(vm.spec.strategy), *id, fit)),
+                Ok(fit) => ranking.fits.push((fit.cost(strategy), *id, fit)),
                 Err(reason) => {
                     ranking.refused.insert(*id, reason);
                 }

@@ -1,13 +1,14 @@
 //! The replicated state of the cluster.
+#![allow(deprecated, reason = "snapshots have a deprecated form")]
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Audit, BootMode, BootRecord, Client, ClusterId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, GuestSize,
-    History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications, Outcome, Prefetch, RequestKey,
-    Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName, VmOptions,
+    Audit, BootMode, BootRecord, Client, ClusterId, Definitions, DocumentsSecret, EndpointId, FeatureLevel,
+    GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications, Outcome,
+    Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -51,7 +52,8 @@ pub struct State {
     pub level: FeatureLevel,
     /// Options of the vms that do not have the default ones.
     #[serde(skip)]
-    pub vm_options: BTreeMap<VmId, VmOptions>,
+    #[deprecated(since = "0.3.0", note = "use `State::definition`")]
+    pub vm_options: BTreeMap<VmId, crate::VmOptions>,
     /// Boot modes of the images that do not have the default one.
     #[serde(skip)]
     pub boot_modes: BTreeMap<ImageId, BootMode>,
@@ -61,6 +63,9 @@ pub struct State {
     /// Recipients of notifications, and what waits for them.
     #[serde(skip)]
     pub notifications: Notifications,
+    /// Definitions of the VMs.
+    #[serde(skip)]
+    pub definitions: Definitions,
 }
 
 impl State {
@@ -86,17 +91,12 @@ impl State {
 
     /// Returns the sum of the resources that the vms placed on a node take.
     pub fn used_on(&self, node: NodeId) -> Resources {
-        self.vms_on(node).fold(Resources::default(), |sum, vm| sum.plus(vm.spec.resources()))
+        self.vms_on(node).fold(Resources::default(), |sum, vm| sum.plus(vm.reserved()))
     }
 
     /// Returns the vms that pin an image.
     pub fn vms_using(&self, image: ImageId) -> impl Iterator<Item = &Vm> {
-        self.vms.values().filter(move |vm| vm.spec.image == image)
-    }
-
-    /// Returns the options of a vm.
-    pub fn options_of(&self, vm: &Vm) -> VmOptions {
-        self.vm_options.get(&vm.id).cloned().unwrap_or_default()
+        self.vms.values().filter(move |vm| vm.image() == image)
     }
 
     /// Returns the way in which an image boots.
@@ -106,19 +106,16 @@ impl State {
 
     /// Returns the way in which a vm boots: as its user has chosen, otherwise as its image does.
     pub fn boot_mode(&self, vm: &Vm) -> BootMode {
-        let (image, options) = (self.boot_mode_of_image(vm.spec.image), self.vm_options.get(&vm.id));
-        BootMode {
-            firmware: options.and_then(|options| options.firmware).unwrap_or(image.firmware),
-            cdrom: image.cdrom || options.is_some_and(|options| options.cdrom),
-        }
+        let (image, definition) = (self.boot_mode_of_image(vm.image()), self.definition(vm));
+        BootMode { firmware: definition.firmware.unwrap_or(image.firmware), cdrom: image.cdrom || definition.cdrom }
     }
 
     /// Returns the size with which a vm's guest starts in a run.
     pub fn size_in_run(&self, vm: &Vm, run: u64) -> GuestSize {
-        match self.vm_options.get(&vm.id).and_then(|options| options.resize) {
+        match self.pending_resize(vm) {
             Some(resize) if run <= resize.last_run => resize.from,
             Some(resize) => resize.to,
-            None => GuestSize { vcpus: vm.spec.vcpus, memory_mib: vm.spec.memory_mib },
+            None => vm.reserved_size(),
         }
     }
 

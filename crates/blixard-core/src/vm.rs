@@ -1,4 +1,4 @@
-//! Virtual machines: what the user requested (spec and desired), the node (placement), and what that node reports
+//! Virtual machines: what the user requested (definition and desired), the node (placement), and what that node reports
 //! (observed).
 //!
 //! ```text
@@ -8,6 +8,7 @@
 //!                         | DeleteVm                  v
 //!                         +--> (nothing)         deleting --ForgetVm (the node has removed every file)--> (nothing)
 //! ```
+#![allow(deprecated, reason = "this module defines a deprecated form")]
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -59,6 +60,30 @@ impl PublishedPort {
             is_any(self.host_address) || is_any(other.host_address) || self.host_address == other.host_address;
         overlap && self.host_port == other.host_port && self.protocol == other.protocol
     }
+
+    /// Parses a published port, and accepts the port 0.
+    pub(crate) fn with_any_ports(text: &str) -> Option<Self> {
+        let (ports, protocol) = match text.split_once('/') {
+            None => (text, Protocol::Tcp),
+            Some((ports, "tcp")) => (ports, Protocol::Tcp),
+            Some((ports, "udp")) => (ports, Protocol::Udp),
+            Some(_) => return None,
+        };
+        let (host, guest) = ports.rsplit_once(':')?;
+        let (host_address, host) = match host.rsplit_once(':') {
+            None => (None, host),
+            Some((address, host)) => {
+                let address = address.strip_prefix('[').and_then(|a| a.strip_suffix(']')).unwrap_or(address);
+                (Some(address.parse().ok()?), host)
+            }
+        };
+        Some(Self { host_address, host_port: host.parse().ok()?, guest_port: guest.parse().ok()?, protocol })
+    }
+
+    /// Returns the error for text that is no published port.
+    pub(crate) fn refusal(text: &str) -> String {
+        format!("{text:?} is not a published port: expected [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]")
+    }
 }
 
 impl fmt::Display for PublishedPort {
@@ -79,23 +104,8 @@ impl fmt::Display for PublishedPort {
 impl FromStr for PublishedPort {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let refuse = || format!("{text:?} is not a published port: expected [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]");
-        let (ports, protocol) = match text.split_once('/') {
-            None => (text, Protocol::Tcp),
-            Some((ports, "tcp")) => (ports, Protocol::Tcp),
-            Some((ports, "udp")) => (ports, Protocol::Udp),
-            Some(_) => return Err(refuse()),
-        };
-        let (host, guest) = ports.rsplit_once(':').ok_or_else(refuse)?;
-        let (address, host) = match host.rsplit_once(':') {
-            None => (None, host),
-            Some((address, host)) => {
-                let address = address.strip_prefix('[').and_then(|a| a.strip_suffix(']')).unwrap_or(address);
-                (Some(address.parse().map_err(|_| refuse())?), host)
-            }
-        };
-        let port = |text: &str| text.parse().ok().filter(|port| *port != 0).ok_or_else(refuse);
-        Ok(Self { host_address: address, host_port: port(host)?, guest_port: port(guest)?, protocol })
+        let port = Self::with_any_ports(text).filter(|port| port.host_port != 0 && port.guest_port != 0);
+        port.ok_or_else(|| Self::refusal(text))
     }
 }
 
@@ -147,7 +157,34 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Specification of a vm.
+impl fmt::Display for RestartPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Always => f.write_str("always"),
+            Self::Never => f.write_str("never"),
+            Self::OnFailure { limit } => write!(f, "on-failure:{limit}"),
+        }
+    }
+}
+
+impl FromStr for RestartPolicy {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "always" => Ok(Self::Always),
+            "never" => Ok(Self::Never),
+            "on-failure" => Ok(Self::default()),
+            text => {
+                let limit = text.strip_prefix("on-failure:").and_then(|limit| limit.parse().ok());
+                let expected = || "expected always, never, on-failure or on-failure:LIMIT, such as on-failure:3".into();
+                limit.map(|limit| Self::OnFailure { limit }).ok_or_else(expected)
+            }
+        }
+    }
+}
+
+/// Form of a VM in release 0.1.0, and in snapshots.
+#[deprecated(since = "0.3.0", note = "use `VmDefinition`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
     /// Image of the vm, pinned by hash.
@@ -327,7 +364,8 @@ pub struct Vm {
     pub id: VmId,
     /// Its name, unique among the vms of the cluster.
     pub name: VmName,
-    /// The requested specification.
+    /// The definition in the form of release 0.1.0. Only commands may change it.
+    #[deprecated(since = "0.3.0", note = "use `State::definition`, `Vm::image` and `Vm::reserved`")]
     pub spec: VmSpec,
     /// The state that the user wants.
     pub desired: Desired,

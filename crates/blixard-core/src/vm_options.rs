@@ -1,4 +1,5 @@
 //! Properties of vms and images that need feature level 2, changes of a vm, and reports from inside its guest.
+#![allow(deprecated, reason = "this module defines a deprecated form")]
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -47,7 +48,7 @@ pub struct GuestSize {
     pub memory_mib: u64,
 }
 
-/// Change of size that the next run starts with. Until then the vm's spec reserves the largest size that was asked for,
+/// Change of size that the next run starts with. Until then the vm reserves the largest size that was asked for,
 /// because the running guest may have grown to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {
@@ -59,7 +60,8 @@ pub struct Resize {
     pub to: GuestSize,
 }
 
-/// Properties of a vm in addition to its spec.
+/// Properties that release 0.2.0 added to a VM, in the form that snapshots have.
+#[deprecated(since = "0.3.0", note = "use `VmDefinition`")]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VmOptions {
@@ -79,7 +81,7 @@ pub struct VmOptions {
     pub resize: Option<Resize>,
 }
 
-/// Change of a vm. Missing fields keep their values.
+/// Change of the properties that release 0.2.0 can change. Missing fields keep their values.
 #[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]

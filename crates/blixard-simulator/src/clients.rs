@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, EndpointId, Outcome, RequestId,
-    RequestKey, RestartPolicy, Seed, Settings, Strategy, UnixMs, VmId, VmSpec,
+    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, DefineVm, EndpointId, Mebibytes, Outcome,
+    RequestId, RequestKey, RestartPolicy, Settings, UnixMs, VmDefinition, VmId, VmName,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -157,24 +157,13 @@ async fn read(world: &Arc<World>, from: u64) {
     }
 }
 
-fn vm_spec(world: &World) -> VmSpec {
-    VmSpec {
-        image: image().id,
-        image_name: image().name,
-        vcpus: 1,
-        // Only a few vms fit on a node, so that some wait for capacity.
-        memory_mib: world.rng.between(1, 3) * 1024,
-        disk_mib: 1024,
-        publish: Vec::new(),
-        seed: Seed::default(),
-        require: [].into(),
-        anti_affinity: None,
-        strategy: Strategy::Spread,
-        node: None,
-        restart: RestartPolicy::Always,
-        config_files: Vec::new(),
-        lazy: None,
-    }
+fn definition(world: &World, name: VmName) -> VmDefinition {
+    let mut definition = VmDefinition::new(name, image().name);
+    // Only a few vms fit on a node, so that some wait for capacity.
+    definition.memory = Mebibytes(world.rng.between(1, 3) * 1024);
+    definition.set_disk_size(Mebibytes(1024));
+    definition.restart = RestartPolicy::Always;
+    definition
 }
 
 /// Creates, starts, stops, restarts and deletes vms.
@@ -198,9 +187,14 @@ pub(crate) async fn vms(world: Arc<World>) {
                 count += 1;
                 let mut bytes = [0xF0; 16];
                 bytes[..8].copy_from_slice(&count.to_be_bytes());
-                vms.push(VmId(bytes));
                 let name = format!("vm-{count}").parse().expect("a vm name");
-                Change::CreateVm { id: VmId(bytes), name, spec: vm_spec(&world), start: true }
+                let mut create = DefineVm::create(VmId(bytes), definition(&world, name));
+                create.start = true;
+                // As in the product, the feature level that a node knows decides the kind of the command.
+                let Some((raft, _)) = world.raft_of(any_node(&world)) else { continue };
+                let Ok(change) = raft.read(|state| state.change_for(create)) else { continue };
+                vms.push(VmId(bytes));
+                change
             }
         };
         let command = client_command(&world, change);

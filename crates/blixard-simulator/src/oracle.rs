@@ -139,9 +139,9 @@ impl Oracle {
             let mut sum = Resources::default();
             let mut count = 0;
             for vm in state.vms.values().filter(|vm| vm.placement.is_some_and(|placement| placement.node == *id)) {
-                sum.vcpus += u64::from(vm.spec.vcpus);
-                sum.memory_mib += vm.spec.memory_mib;
-                sum.disk_mib += vm.spec.disk_mib;
+                sum.vcpus += vm.reserved().vcpus;
+                sum.memory_mib += vm.reserved().memory_mib;
+                sum.disk_mib += vm.reserved().disk_mib;
                 count += 1;
             }
             let percent = |amount: u64, percent: u32| amount * u64::from(percent) / 100;

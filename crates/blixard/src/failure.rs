@@ -155,6 +155,9 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                     ))
                 }
                 ClientError::Fault(fault) => match fault.kind {
+                    FaultKind::NotFound if error.needs_upgrade() => {
+                        Some("the node runs an older release: `blixard cluster upgrade` shows how to upgrade it".into())
+                    }
                     FaultKind::NoLeader => {
                         Some("start more voters: `blixard cluster status --stale` shows the missing ones".into())
                     }

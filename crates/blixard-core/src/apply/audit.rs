@@ -2,7 +2,7 @@
 
 use crate::audit::OBJECT_CHARS_MAX;
 use crate::limits::listed;
-use crate::{AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, Outcome, State, VmId};
+use crate::{AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, Outcome, State, VmDefinition, VmId};
 
 impl State {
     /// Returns the audit entry of a command that is about to be applied, or `None` if the command is not audited.
@@ -77,6 +77,7 @@ impl State {
                 let name = self.images.get(id).map(|image| format!("{} ", image.name)).unwrap_or_default();
                 (AuditOperation::DeleteImage, format!("{name}id={id}"))
             }
+            #[allow(deprecated, reason = "logs have this command")]
             Change::CreateVm { name, spec, .. } => {
                 let image = self.images.get(&spec.image).map_or("unknown", |image| image.name.as_str());
                 (AuditOperation::CreateVm, format!("{name} image={image}"))
@@ -86,10 +87,19 @@ impl State {
             Change::RestartVm { id, timeout_ms } => {
                 (AuditOperation::RestartVm, format!("{} timeout={timeout_ms}ms", vm(id)))
             }
-            Change::DeleteVm(id) => (AuditOperation::DeleteVm, vm(id)),
-            // Clients of release 0.1.0 cannot decode an entry with a new operation.
+            Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => (AuditOperation::DeleteVm, vm(id)),
+            // Clients of release 0.1.0 cannot decode an entry with a new operation. `AuditEntry::action` tells these apart.
             Change::ChangeVm { id, change } => {
                 (AuditOperation::ChangeSettings, format!("vm={}{}", vm(id), change.summary()))
+            }
+            Change::DefineVm(command) if command.is_new => {
+                let VmDefinition { name, image, .. } = &command.definition;
+                (AuditOperation::CreateVm, format!("{name} image={image}"))
+            }
+            Change::DefineVm(command) => {
+                let differences = self.requested_differences(command);
+                let words: String = differences.iter().map(|it| format!(" {}={}", it.property, it.to)).collect();
+                (AuditOperation::ChangeSettings, format!("vm={}{words}", vm(&command.id)))
             }
             Change::AddRecipient { name, recipient } => {
                 (AuditOperation::ChangeSettings, format!("recipient={name} added kind={}", recipient.kind.word()))

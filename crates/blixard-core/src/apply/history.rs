@@ -2,8 +2,8 @@
 
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::{
-    Actor, Answer, Change, Command, Event, EventKind, ImageId, ImageName, NodeId, Note, Observed, Outcome, Phase,
-    Power, PrefetchReason, Rejection, State, VmId, VmName, VmOrder,
+    Actor, Answer, Change, Command, Difference, Event, EventKind, FeatureLevel, ImageId, ImageName, NodeId, Note,
+    Observed, Outcome, Phase, Power, PrefetchReason, Rejection, State, VmId, VmName, VmOrder,
 };
 
 /// Cuts a reason to the length that an event may keep.
@@ -67,7 +67,7 @@ impl State {
             Change::StartVm(id) => self.order_events(*id, VmOrder::Start),
             Change::StopVm { id, .. } => self.order_events(*id, VmOrder::Stop),
             Change::RestartVm { id, .. } => self.order_events(*id, VmOrder::Restart),
-            Change::DeleteVm(id) => self.order_events(*id, VmOrder::Delete),
+            Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => self.order_events(*id, VmOrder::Delete),
             Change::PlaceVm { id, node, .. } => {
                 self.vm_name(*id).map(|vm| EventKind::VmPlaced { vm, node: *node }).into_iter().collect()
             }
@@ -77,6 +77,25 @@ impl State {
             }
             Change::RaiseLevel { level } if *level > self.level => one(EventKind::LevelRaised { level: *level }),
             Change::Note(note) => self.note_events(command, note),
+            Change::DefineVm(command) if command.is_new => {
+                one(EventKind::VmCreated { vm: command.definition.name.clone() })
+            }
+            Change::DefineVm(command) => {
+                self.change_events(command.id, &command.definition.name, &self.requested_differences(command))
+            }
+            // Release 0.2.0 has no events for the next three commands.
+            Change::ChangeVm { id, change } if self.level >= FeatureLevel::THIRD => {
+                let Some((vm, after)) = self.vms.get(id).zip(self.record_after(*id, change).ok()) else {
+                    return Vec::new();
+                };
+                self.change_events(*id, &after.vm.name, &self.definition(vm).differences(&after.definition))
+            }
+            Change::AddRecipient { name, .. } if self.level >= FeatureLevel::THIRD => {
+                one(EventKind::RecipientAdded { name: name.clone() })
+            }
+            Change::RemoveRecipient(name) if self.level >= FeatureLevel::THIRD => {
+                one(EventKind::RecipientRemoved { name: name.clone() })
+            }
             Change::ChangeSettings(_)
             | Change::RevokeToken(_)
             | Change::AdmitNode { .. }
@@ -152,6 +171,17 @@ impl State {
 
     fn image_name(&self, id: ImageId) -> Option<ImageName> {
         self.images.get(&id).map(|image| image.name.clone())
+    }
+
+    /// Returns the events of a change, after which the VM has the name `vm`.
+    fn change_events(&self, id: VmId, vm: &VmName, differences: &[Difference]) -> Vec<EventKind> {
+        let old_name = self.vm_name(id).filter(|old| old != vm);
+        let renamed = old_name.map(|from| EventKind::VmRenamed { vm: vm.clone(), from });
+
+        let names = differences.iter().map(|difference| &difference.property).filter(|property| *property != "name");
+        let properties = Some(limits::listed(names)).filter(|names| !names.is_empty());
+        let changed = properties.map(|properties| EventKind::VmChanged { vm: vm.clone(), properties });
+        renamed.into_iter().chain(changed).collect()
     }
 
     fn removal_events(&self, node: NodeId, force: bool) -> Vec<EventKind> {

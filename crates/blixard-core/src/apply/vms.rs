@@ -1,9 +1,8 @@
 //! Vms: requests of users, decisions of the scheduler and reports of nodes.
 
-use crate::limits::{self, STOP_TIMEOUT_MS_DEFAULT, VMS_MAX, check_limit};
+use super::definitions::check_revision;
 use crate::{
-    Answer, Desired, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, State, UnixMs, Vm, VmId, VmName,
-    VmSpec,
+    Answer, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, Revision, State, UnixMs, Vm, VmId, limits,
 };
 
 impl Vm {
@@ -19,7 +18,7 @@ impl Vm {
         })
     }
 
-    fn begin_run(&mut self) {
+    pub(super) fn begin_run(&mut self) {
         self.desired.power = Power::On;
         self.desired.run = self.desired.run.saturating_add(1);
     }
@@ -40,32 +39,6 @@ impl State {
         } else {
             Err(Rejection::StaleEpoch { epoch: vm.epoch })
         }
-    }
-
-    pub(super) fn create_vm(&mut self, id: VmId, name: &VmName, spec: &VmSpec, start: bool, at: UnixMs) -> Outcome {
-        let image = self.images.get(&spec.image).ok_or(Rejection::UnknownImage)?;
-        limits::spec(spec, image)?;
-        if let Some(node) = spec.node.filter(|node| !self.nodes.contains_key(node)) {
-            return Err(Rejection::UnknownNode(node));
-        }
-        if self.vms.contains_key(&id) {
-            return limits::invalid(format!("a vm with the id {id} exists already"));
-        }
-        if self.vm_named(name).is_some() {
-            return Err(Rejection::VmNameTaken(name.clone()));
-        }
-        check_limit(self.vms.len(), VMS_MAX, "vms")?;
-        let spec = VmSpec { image_name: image.name.clone(), ..spec.clone() };
-        let stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
-        let desired = Desired { power: Power::Off, run: 0, stop_timeout_ms, deleting: false };
-        let mut vm =
-            Vm { id, name: name.clone(), spec, desired, placement: None, epoch: 0, observed: None, created_at: at };
-        if start {
-            vm.begin_run();
-        }
-        let answer = vm.answer();
-        self.vms.insert(id, vm);
-        answer
     }
 
     /// Starts a vm. A vm that runs, or is about to run, keeps its run.
@@ -98,8 +71,19 @@ impl State {
         vm.answer()
     }
 
+    /// Checks that a VM may be deleted, and that it has the expected revision.
+    ///
+    /// # Errors
+    /// The reason why apply would reject the deletion.
+    pub fn check_deletion(&self, id: VmId, expected: Option<Revision>) -> Result<(), Rejection> {
+        let definition = self.definition(self.vms.get(&id).ok_or(Rejection::UnknownVm)?);
+        check_revision(&definition, expected)?;
+        if definition.protect { Err(Rejection::VmProtected(definition.name.clone())) } else { Ok(()) }
+    }
+
     /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
-    pub(super) fn delete_vm(&mut self, id: VmId) -> Outcome {
+    pub(super) fn delete_vm(&mut self, id: VmId, expected: Option<Revision>) -> Outcome {
+        self.check_deletion(id, expected)?;
         let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
         let answer = vm.answer();
         if vm.placement.is_some() {
@@ -132,7 +116,7 @@ impl State {
         vm.placement = Some(Placement { node, epoch });
         vm.observed = None;
         let answer = vm.answer();
-        debug_assert!(self.is_within_capacity(id, node), "the vms on node {node} exceed its capacity");
+        assert!(self.is_within_capacity(id, node), "the vms on node {node} exceed its capacity");
         answer
     }
 
@@ -141,7 +125,7 @@ impl State {
     /// shrunk.
     fn is_within_capacity(&self, id: VmId, node: NodeId) -> bool {
         let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else { return false };
-        let (needs, used, offered) = (vm.spec.resources(), self.used_on(node), member.capacity.allocatable());
+        let (needs, used, offered) = (vm.reserved(), self.used_on(node), member.capacity.allocatable());
         used.vcpus <= offered.vcpus
             && used.memory_mib <= offered.memory_mib
             && (needs.disk_mib == 0 || used.disk_mib <= offered.disk_mib)
@@ -164,7 +148,7 @@ impl State {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });
         }
         let is_new_phase = !vm.observed.as_ref().is_some_and(|before| before.is_same_phase_as(observed));
-        let image = vm.spec.image;
+        let image = vm.image();
         vm.observed = Some(observed.clone());
         if observed.phase == Phase::Running && is_new_phase {
             self.count_start(image, node, at);

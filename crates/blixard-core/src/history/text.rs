@@ -78,6 +78,10 @@ impl fmt::Display for EventKind {
             Self::LevelRaised { level } => {
                 write!(f, "the feature level rose to {level}: nodes need Blixard {} or newer", level.first_release())
             }
+            Self::VmChanged { vm, properties } => write!(f, "vm {vm} was changed: {properties}"),
+            Self::VmRenamed { vm, from } => write!(f, "vm {from} was renamed to {vm}"),
+            Self::RecipientAdded { name } => write!(f, "recipient {name} gets notifications"),
+            Self::RecipientRemoved { name } => write!(f, "recipient {name} no longer gets notifications"),
             Self::ImageAhead { image, node, reason } => {
                 write!(f, "node {node} is to fetch image {image} ahead of need: {reason}")
             }

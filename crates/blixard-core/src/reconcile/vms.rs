@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan};
 use crate::limits::REASON_BYTES_MAX;
-use crate::{Change, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmId};
+use crate::{
+    Change, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId,
+};
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
 const DAMAGED_ADVICE: &str =
@@ -55,7 +57,7 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 // The image is fetched before it is needed, so that a start is quick.
                 Power::Off => Need::Copy,
             };
-            let known = needs.entry(vm.spec.image).or_insert(need);
+            let known = needs.entry(vm.image()).or_insert(need);
             *known = need.max(*known);
         }
         match (placed, here) {
@@ -63,13 +65,15 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 // The host knows a later placement than the replica, which has to catch up first.
             }
             (Some((vm, at)), found) if !vm.desired.deleting && found.is_none_or(|found| belongs(found, at)) => {
-                let image = local.images.get(&vm.spec.image);
-                let manifest = state.images.get(&vm.spec.image).map(|image| &image.manifest);
-                let is_bootable = local.bootable.contains(&vm.spec.image)
-                    && manifest.is_some_and(|manifest| vm.spec.is_lazy(manifest));
+                let image = local.images.get(&vm.image());
+                let manifest = state.images.get(&vm.image()).map(|image| &image.manifest);
+                let definition = state.definition(vm);
+                let is_bootable = local.bootable.contains(&vm.image())
+                    && manifest.is_some_and(|manifest| definition.is_lazy(manifest));
                 let mut context = VmContext {
                     me,
                     vm,
+                    definition: &definition,
                     at,
                     image,
                     is_bootable,
@@ -124,6 +128,7 @@ fn clear(id: VmId, found: &LocalVm, plan: &mut Plan) {
 struct VmContext<'a> {
     me: NodeId,
     vm: &'a Vm,
+    definition: &'a VmDefinition,
     at: Placement,
     image: Option<&'a LocalImage>,
     /// True if enough of the image is here to start this vm, but not all of it.
@@ -223,7 +228,7 @@ impl VmContext<'_> {
                 self.plan.push(Action::Launch { vm: self.vm.id, epoch: self.at.epoch, run, restarts });
             }
             Some(LocalImage::Fetching { failure: Some(reason), .. }) => {
-                let reason = cut(&format!("image {} could not be fetched: {reason}", self.vm.spec.image_name));
+                let reason = cut(&format!("image {} could not be fetched: {reason}", self.definition.image));
                 self.report(run, restarts, Phase::Failed { reason, retrying: true }, None);
             }
             _ => self.report(run, restarts, Phase::Preparing, None),
@@ -243,8 +248,8 @@ impl VmContext<'_> {
     /// Repeats a launch that has failed for a reason of the host. That is no restart, because the guest has not run.
     fn host_failed(&mut self, found: &LocalVm, ending: &Ending<'_>, failures: u32) {
         // A new process has lost the count, but the state shows that an earlier one has given up.
-        let retrying =
-            self.vm.spec.restart == RestartPolicy::Always || (failures < HOST_FAILURES_MAX && !self.vm.is_run_over());
+        let retrying = self.definition.restart == RestartPolicy::Always
+            || (failures < HOST_FAILURES_MAX && !self.vm.is_run_over());
         if retrying {
             match due(ending.ago_ms, backoff_ms(failures.saturating_sub(1)), self.now) {
                 None => return self.resume(found),
@@ -266,7 +271,7 @@ impl VmContext<'_> {
     /// Applies the restart policy: decides whether a guest that ended by itself is launched again, and when.
     fn ended(&mut self, found: &LocalVm, ending: &Ending<'_>) {
         let in_a_row = if ending.ran_ms >= WELL_AFTER_MS { 0 } else { found.restarts };
-        let again = match self.vm.spec.restart {
+        let again = match self.definition.restart {
             RestartPolicy::Never => false,
             RestartPolicy::OnFailure { limit } => ending.is_failure && in_a_row < limit,
             RestartPolicy::Always => true,

@@ -133,14 +133,13 @@ impl Agent {
         let launch = || info_span!(target: trace::TARGET, "launch", %vm, epoch, run);
         let span = trace::under(self.inner.raft.trace_of(vm), launch);
         let action = async move |agent: Self| {
-            let (record, equipment) =
+            let (record, definition, equipment) =
                 agent.inner.raft.read(|state| in_run(state, vm, run)).context("the vm no longer exists")?;
-            let manifest =
-                agent.inner.raft.read(|state| state.images.get(&record.spec.image).map(|i| i.manifest.clone()));
+            let manifest = agent.inner.raft.read(|state| state.images.get(&record.image()).map(|i| i.manifest.clone()));
             let manifest = manifest.context("the image is no longer in the catalog")?;
             let times = LaunchNumbers { epoch, run, restarts };
             let (images, disks) = (&agent.inner.images, &agent.inner.disks);
-            let spec = launch_spec(images, disks, &record, &manifest, times).await?;
+            let spec = launch_spec(images, disks, &record, &definition, &manifest, times).await?;
             tracing::info!(%vm, name = %record.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
             let launch = agent.blocking(move |driver| driver.launch_with(&spec, &equipment));

@@ -72,7 +72,8 @@ impl Agent {
     fn running_guests(&self, state: &State) -> BTreeMap<VmId, Wanted> {
         let wanted = |vm: &Vm| {
             let observed = vm.observed.clone().filter(|observed| observed.phase == Phase::Running)?;
-            Some((vm.id, (observed, vm.spec.publish.clone(), vm.spec.disk_mib, state.wanted_size(vm))))
+            let definition = state.definition(vm);
+            Some((vm.id, (observed, definition.ports().copied().collect(), definition.disk_mib(), definition.size())))
         };
         state.vms_on(self.inner.me).filter_map(wanted).collect()
     }
@@ -113,9 +114,11 @@ impl Agent {
 
     /// Gives a running guest the ports and the disk size that the replica has for its vm.
     pub(crate) async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
-        let spec =
-            self.inner.raft.read(|state| state.vms.get(&vm).map(|vm| (port_forwards(&vm.spec), disk_bytes(&vm.spec))));
-        let (publish, disk_bytes) = spec.ok_or(GuestError::NotRunning)?;
+        let devices = self.inner.raft.read(|state| {
+            let definition = state.definition(state.vms.get(&vm)?);
+            Some((port_forwards(&definition), disk_bytes(&definition)))
+        });
+        let (publish, disk_bytes) = devices.ok_or(GuestError::NotRunning)?;
         self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use blixard_core::{
-    BootMode, ConfigFile, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm, VmId, VmName, VmSpec,
+    BootMode, ConfigFile, DiskPart, Firmware, Manifest, Mebibytes, Part, Protocol, State, Vm, VmDefinition, VmId,
 };
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
@@ -29,10 +29,11 @@ pub(super) async fn launch_spec(
     images: &Images,
     disks: &LazyDisks,
     vm: &Vm,
+    definition: &VmDefinition,
     manifest: &Manifest,
     times: LaunchNumbers,
 ) -> anyhow::Result<LaunchSpec> {
-    let is_lazy = vm.spec.is_lazy(manifest) && !images.is_complete(manifest).await;
+    let is_lazy = definition.is_lazy(manifest) && !images.is_complete(manifest).await;
     let path = async |part: &Part| images.path(part.hash).await.context("find the image's file");
     let disk = async |disk: &DiskPart| {
         let format = disk_format(disk);
@@ -59,14 +60,14 @@ pub(super) async fn launch_spec(
             },
         },
     };
-    Ok(build_spec(vm.id, &vm.name, &vm.spec, boot, times))
+    Ok(build_spec(vm, definition, boot, times))
 }
 
 /// Rejects a vm that no driver would launch, before it is created.
 ///
 /// # Errors
 /// Fails with the name of the invalid field.
-pub(crate) fn check(id: VmId, name: &VmName, spec: &VmSpec, manifest: &Manifest) -> Result<(), SpecError> {
+pub(crate) fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> Result<(), SpecError> {
     // The real paths are only known at the launch.
     let path = || PathBuf::from("/image");
     let disk = || BaseDisk { path: path(), format: hypervisor::DiskFormat::Raw, lazy: None };
@@ -79,35 +80,36 @@ pub(crate) fn check(id: VmId, name: &VmName, spec: &VmSpec, manifest: &Manifest)
             root: root.as_ref().map(|_| disk()),
         },
     };
-    build_spec(id, name, spec, boot, LaunchNumbers { epoch: 1, run: 1, restarts: 0 }).validate()
+    build_spec(vm, definition, boot, LaunchNumbers { epoch: 1, run: 1, restarts: 0 }).validate()
 }
 
-fn build_spec(id: VmId, name: &VmName, spec: &VmSpec, boot: Boot, times: LaunchNumbers) -> LaunchSpec {
+fn build_spec(vm: &Vm, definition: &VmDefinition, boot: Boot, times: LaunchNumbers) -> LaunchSpec {
     let LaunchNumbers { epoch, run, restarts } = times;
+    let (id, name) = (vm.id, &vm.name);
     LaunchSpec {
         vm: id.to_string(),
         name: name.to_string(),
         epoch,
         run,
         restarts,
-        vcpus: spec.vcpus,
-        memory_mib: spec.memory_mib,
+        vcpus: definition.vcpus,
+        memory_mib: definition.memory.0,
         boot,
-        disk_bytes: disk_bytes(spec),
+        disk_bytes: disk_bytes(definition),
         seed: Some(hypervisor::Seed {
             hostname: name.to_string(),
-            user_data: spec.seed.user_data.clone(),
-            ssh_keys: spec.seed.ssh_keys.clone(),
+            user_data: definition.first_boot.user_data.clone(),
+            ssh_keys: definition.first_boot.ssh_keys.clone(),
             instance_id: id.to_string(),
-            files: spec.config_files.iter().map(seed_file).collect(),
+            files: vm.config_files().iter().map(seed_file).collect(),
         }),
-        publish: port_forwards(spec),
+        publish: port_forwards(definition),
         mac: mac_address(id),
     }
 }
 
-pub(super) fn port_forwards(spec: &VmSpec) -> Vec<PortForward> {
-    let publish = spec.publish.iter().map(|port| PortForward {
+pub(super) fn port_forwards(definition: &VmDefinition) -> Vec<PortForward> {
+    let publish = definition.ports().map(|port| PortForward {
         host_addr: port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         host_port: port.host_port,
         guest_port: port.guest_port,
@@ -119,27 +121,28 @@ pub(super) fn port_forwards(spec: &VmSpec) -> Vec<PortForward> {
     publish.collect()
 }
 
-pub(super) fn disk_bytes(spec: &VmSpec) -> Option<u64> {
-    (spec.disk_mib > 0).then_some(spec.disk_mib << 20)
+pub(super) fn disk_bytes(definition: &VmDefinition) -> Option<u64> {
+    definition.disks.first().map(|disk| disk.size.0 << 20)
 }
 
-/// Returns a vm with the size that it has in a run, and its equipment.
-pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, Equipment)> {
-    let mut vm = state.vms.get(&id)?.clone();
-    let (size, mode, options) = (state.size_in_run(&vm, run), state.boot_mode(&vm), state.options_of(&vm));
-    (vm.spec.vcpus, vm.spec.memory_mib) = (size.vcpus, size.memory_mib);
+/// Returns a vm, its definition with the size that it has in a run, and its equipment.
+pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, VmDefinition, Equipment)> {
+    let vm = state.vms.get(&id)?.clone();
+    let (size, mode) = (state.size_in_run(&vm, run), state.boot_mode(&vm));
+    let mut definition = state.definition(&vm).into_owned();
+    (definition.vcpus, definition.memory) = (size.vcpus, Mebibytes(size.memory_mib));
     let mut equipment = Equipment::default();
     equipment.uefi = mode.firmware == Firmware::Uefi;
     equipment.cdrom = mode.cdrom;
-    equipment.screen = mode.cdrom || options.screen;
+    equipment.screen = mode.cdrom || definition.screen;
     equipment.uuid = Some(system_uuid(id));
     equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key().to_string());
-    Some((vm, equipment))
+    Some((vm, definition, equipment))
 }
 
 /// Returns the key that signs logins to a vm's guest, unless its user has turned them off.
 pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<ssh::Key> {
-    let secret = state.documents_secret.as_ref().filter(|_| !state.options_of(vm).no_login)?;
+    let secret = state.documents_secret.as_ref().filter(|_| state.definition(vm).first_boot.login)?;
     Some(ssh::Key::of_authority(&[&secret.0[..], &vm.id.0].concat()))
 }
 
@@ -192,12 +195,7 @@ fn system_uuid(id: VmId) -> [u8; 16] {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use blixard_core::{BlobHash, ImageId, PublishedPort, RestartPolicy, Seed, Strategy};
-
     use super::*;
 
     #[test]
@@ -207,37 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_no_driver_can_launch_is_rejected() {
-        let part = Part { hash: BlobHash([1; 32]), bytes: 1 << 20 };
-        let manifest = Manifest::Kernel { kernel: part, initrd: None, root: None, cmdline: String::new() };
-        let spec = VmSpec {
-            image: ImageId([1; 32]),
-            image_name: "tiny".parse().unwrap(),
-            vcpus: 1,
-            memory_mib: 256,
-            disk_mib: 0,
-            publish: vec![],
-            seed: Seed::default(),
-            require: BTreeMap::new(),
-            anti_affinity: None,
-            strategy: Strategy::default(),
-            node: None,
-            restart: RestartPolicy::default(),
-            config_files: vec![],
-            lazy: None,
-        };
-        let refusal = |spec: &VmSpec| check(VmId([1; 16]), &"web".parse().unwrap(), spec, &manifest);
-        assert_eq!(refusal(&spec), Ok(()));
+    fn definitions_allow_as_many_processors_as_drivers() {
         assert_eq!(hypervisor::VCPUS_MAX, blixard_core::limits::NEW_VCPUS_MAX);
-        let error = refusal(&VmSpec { vcpus: hypervisor::VCPUS_MAX + 1, ..spec.clone() }).unwrap_err();
-        assert_eq!(error.field, "vcpus");
-        let port = PublishedPort {
-            host_address: Some("::1".parse().unwrap()),
-            host_port: 80,
-            guest_port: 80,
-            protocol: Protocol::Tcp,
-        };
-        let error = refusal(&VmSpec { publish: vec![port], ..spec }).unwrap_err();
-        assert!(error.to_string().contains("IPv4"), "{error}");
     }
 }

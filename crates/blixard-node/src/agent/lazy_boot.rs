@@ -35,7 +35,7 @@ fn booted_lazily(state: &State, me: NodeId, image: ImageId) -> Option<&Manifest>
     let manifest = &state.images.get(&image)?.manifest;
     let mut local = state.vms_on(me);
     let is_booted =
-        local.any(|vm| vm.spec.image == image && vm.desired.power == Power::On && vm.spec.is_lazy(manifest));
+        local.any(|vm| vm.image() == image && vm.desired.power == Power::On && state.definition(vm).is_lazy(manifest));
     is_booted.then_some(manifest)
 }
 

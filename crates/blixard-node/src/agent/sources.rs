@@ -30,6 +30,7 @@ pub(super) fn sources(state: &State, me: NodeId, image: ImageId) -> Option<(Mani
 }
 
 #[cfg(test)]
+#[allow(deprecated, reason = "the test builds a VM without a command")]
 mod tests {
     use std::collections::BTreeMap;
 

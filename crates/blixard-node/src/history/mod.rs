@@ -182,7 +182,7 @@ fn vm_sample(
         None => (used.cpu_ms, at.0.saturating_sub(running.since_ms)),
     };
     let id: VmId = vm.vm.parse().ok()?;
-    let vcpus = measured.raft.read(|state| state.vms.get(&id).map(|vm| u64::from(vm.spec.vcpus)))?;
+    let vcpus = measured.raft.read(|state| state.vms.get(&id).map(|vm| vm.reserved().vcpus))?;
     Some(SampleView {
         at,
         // The hypervisor's own threads add to those of the guest's processors.

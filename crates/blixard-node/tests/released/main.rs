@@ -4,6 +4,7 @@
 //! variants, signatures and traits. Add lines for new releases, but never change or remove one. When an item moves or
 //! gets a new name, re-export it under the old path.
 
+#![allow(deprecated, reason = "released items must work after they are deprecated")]
 #![allow(dead_code, reason = "it is enough that most functions compile")]
 #![allow(clippy::type_complexity, reason = "the types are those of the release")]
 

@@ -35,7 +35,7 @@ export function auditPage(signal) {
     columns: [
       TIME,
       ["By", (entry) => entry.client_name ?? entry.client?.slice(0, 10) ?? `node ${entry.node}`],
-      ["Write", (entry) => entry.deed.replaceAll(/[_-]/g, " ")],
+      ["Write", (entry) => entry.action ?? entry.deed.replaceAll(/[_-]/g, " ")],
       ["Object", (entry) => entry.object],
       ["Outcome", outcome, (entry) => [badge(outcome(entry)), h("div.hint", entry.rejection)]],
     ],

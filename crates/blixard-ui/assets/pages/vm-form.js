@@ -10,6 +10,8 @@ const NAME = { pattern: "[a-z0-9]([a-z0-9\\-]*[a-z0-9])?", maxlength: 63, title:
 const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 /** The policy `on-failure` of the command line is the default of the API. */
 const DEFAULT_RESTART = "on-failure";
+/** Faults of a node or a cluster without definitions. Older releases have no kind for them. */
+const NEEDS_UPGRADE = /the API has no such path|needs feature level/;
 
 const words = (text) => text.split(/[\s,]+/).filter(Boolean);
 const lines = (text) =>
@@ -26,7 +28,31 @@ function publishedPort(text) {
   return { host_address: address, host_port: Number(host), guest_port: Number(guest), protocol };
 }
 
+/** Creates the VM with one request, whose content the node checks. */
 async function create(values) {
+  const definition = {
+    name: values.name,
+    image: values.image,
+    vcpus: Number(values.vcpus),
+    memory: values.memory,
+    disks: values.disk ? [{ size: values.disk }] : [],
+    network_cards: [{ publish: words(values.publish) }],
+    screen: Boolean(values.screen),
+    first_boot: { user_data: values.userData || null, ssh_keys: lines(values.keys) },
+    placement: { node: values.node ? Number(values.node) : null },
+    restart: values.restart,
+  };
+  // Throws an error that names the field, where the node would name a position in the JSON.
+  words(values.publish).forEach(publishedPort);
+  const request = { definition, only_new: true, start: Boolean(values.start) };
+  await call("PUT", path`/v1/definitions/${values.name}`, request).catch((error) => {
+    if (!NEEDS_UPGRADE.test(error.message)) throw error;
+    return createAsReleased(values);
+  });
+}
+
+/** Creates the VM with the requests of release 0.2.0, in a cluster that is not upgraded yet. */
+async function createAsReleased(values) {
   const vm = path`/v1/vms/${values.name}`;
   await call("POST", "/v1/vms", {
     name: values.name,
@@ -41,7 +67,7 @@ async function create(values) {
     start: Boolean(values.start) && !values.screen,
   });
   if (!values.screen) return;
-  // A screen is no field of the first request. As the command does, this leaves no VM behind if it is refused.
+  // A screen is no field of the first request. This leaves no VM behind if it is refused.
   await call("POST", `${vm}/change`, { screen: true }).catch(async (error) => {
     await call("DELETE", vm);
     throw error;

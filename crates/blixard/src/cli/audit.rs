@@ -64,7 +64,7 @@ fn line(entry: &AuditView) -> String {
         (None, None, None) => "unknown".to_owned(),
     };
     let end = entry.rejection.as_ref().map_or_else(|| "done".to_owned(), |why| format!("rejected: {why}"));
-    let operation = entry.deed.to_string();
+    let operation = entry.action.clone().unwrap_or_else(|| entry.deed.to_string());
     output::clean(&format!("{at}  {by:<12}  {operation:<15}  {}: {end}", entry.object)) + "\n"
 }
 
@@ -83,6 +83,7 @@ mod tests {
             client_name: Some("ada".into()),
             node: None,
             deed: AuditOperation::CreateVm,
+            action: None,
             object: "web image=tiny".into(),
             rejection: None,
         };

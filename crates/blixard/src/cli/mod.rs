@@ -5,6 +5,7 @@
 //! output, and everything else to standard error.
 
 mod api;
+mod apply;
 mod audit;
 mod catalog;
 mod client;
@@ -21,6 +22,7 @@ mod events;
 mod fetch;
 mod files;
 mod image;
+mod inventory;
 mod level;
 mod log;
 mod logs;
@@ -154,6 +156,24 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Create, run and watch virtual machines.
     #[command(subcommand)]
     Vm(vm::Verb),
+    /// Create and change the VMs that a file describes, and import their images.
+    #[command(after_help = "Examples:
+  blixard apply -f cluster.yaml --dry-run     show what would change, and when it would apply
+  blixard apply -f cluster.yaml
+  blixard apply -f cluster.yaml --prune       also delete what this file once made and no longer has
+  blixard apply --schema > cluster.schema.json")]
+    Apply(apply::Apply),
+    /// Print the definitions of VMs, and the images that they need, as a file for `blixard apply`.
+    #[command(after_help = "Examples:
+  blixard export > cluster.yaml
+  blixard export web db
+  blixard export --label team=shop")]
+    Export(apply::Export),
+    /// Print an inventory of the VMs for Ansible, with groups from their labels.
+    #[command(after_help = "Examples:
+  blixard inventory > inventory.yaml
+  ansible -i inventory.yaml label_team_shop -m ping")]
+    Inventory(inventory::Inventory),
     /// Print a configuration with which `ssh web.blixard`, scp, rsync and editors reach the guests.
     #[command(after_help = "Examples:
   blixard ssh-config >> ~/.ssh/config")]
@@ -236,6 +256,7 @@ impl Verb {
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
             Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
             Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top | Self::Ui(_) => false,
+            Self::Apply(_) | Self::Export(_) | Self::Inventory(_) => false,
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -348,6 +369,9 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Peer(verb) => ask(&full_name, peer::run(node, verb)),
         Verb::Transfer(verb) => ask(&full_name, transfer::run(node, verb)),
         Verb::Vm(verb) => ask(&full_name, vm::run(node, verb)),
+        Verb::Apply(arguments) => ask(&full_name, apply::run(node, arguments)),
+        Verb::Export(arguments) => ask(&full_name, apply::export(node, arguments)),
+        Verb::Inventory(arguments) => ask(&full_name, inventory::run(node, arguments)),
         Verb::Logs(logs) => ask(&full_name, logs::run(node, logs)),
         Verb::Notify(verb) => ask(&full_name, notify::run(node, verb)),
         Verb::Events(events) => ask(&full_name, events::run(node, events)),
@@ -399,9 +423,11 @@ mod tests {
         "blixard api proxy",
         "blixard completions",
         "blixard doc get",
+        "blixard export",
         "blixard fetch",
         "blixard guard",
         "blixard image export",
+        "blixard inventory",
         "blixard logs export",
         "blixard man",
         "blixard node",

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use blixard_api::Target;
-use blixard_core::{NodeId, RestartPolicy};
+use blixard_core::{Mebibytes, NodeId, RestartPolicy};
 use blixard_node::transport::{Domain, Ticket};
 
 use super::times;
@@ -136,22 +136,9 @@ pub(super) fn uses(text: &str) -> Result<Uses, String> {
 
 /// Parses an amount of memory or disk, in whole MiB.
 pub(super) fn mebibytes(text: &str) -> Result<u64, String> {
-    let expected = || "expected a number with a unit, such as 512M, 1.5G or 1T (powers of 1024)".to_owned();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let number: f64 = number.parse().map_err(|_| expected())?;
-    let unit = unit.trim().to_ascii_lowercase();
-    let power = match ["ib", "i", "b"].iter().find_map(|suffix| unit.strip_suffix(suffix)).unwrap_or(&unit) {
-        "k" => -1,
-        "m" => 0,
-        "g" => 1,
-        "t" => 2,
-        _ => return Err(expected()),
-    };
-    match number * 1024_f64.powi(power) {
-        ..1.0 => Err("it must be at least 1M".to_owned()),
-        mib if mib >= u64::MAX as f64 => Err("the size is too large".to_owned()),
-        mib if mib.fract() > 0.0 => Err(format!("it must be a multiple of 1M, such as {}M", mib.ceil())),
-        mib => Ok(mib as u64),
+    match text.parse()? {
+        Mebibytes(0) => Err("it must be at least 1M".to_owned()),
+        Mebibytes(mib) => Ok(mib),
     }
 }
 
@@ -182,16 +169,11 @@ pub(super) fn rate(text: &str) -> Result<Rate, String> {
 
 /// Parses the restart policy of a guest that ends by itself.
 pub(super) fn restart_policy(text: &str) -> Result<RestartPolicy, String> {
-    match text {
-        "always" => Ok(RestartPolicy::Always),
-        "never" => Ok(RestartPolicy::Never),
-        "on-failure" => Ok(RestartPolicy::default()),
-        _ => text
-            .strip_prefix("on-failure:")
-            .and_then(|limit| limit.parse().ok())
-            .filter(|limit| *limit > 0)
-            .map(|limit| RestartPolicy::OnFailure { limit })
-            .ok_or_else(|| "expected always, never, on-failure or on-failure:LIMIT, such as on-failure:3".to_owned()),
+    match text.parse()? {
+        RestartPolicy::OnFailure { limit: 0 } => {
+            Err("the limit must be at least 1; `never` restarts no guest".to_owned())
+        }
+        policy => Ok(policy),
     }
 }
 

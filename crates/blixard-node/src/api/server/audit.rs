@@ -35,6 +35,7 @@ fn view(entry: &AuditEntry) -> AuditView {
         client_name: entry.client_name.clone(),
         node,
         deed: entry.deed,
+        action: Some(entry.action()),
         object: entry.object.clone(),
         rejection: entry.rejection.as_ref().map(ToString::to_string),
     }

@@ -11,6 +11,7 @@ mod clocks;
 mod cluster;
 mod compare;
 mod console;
+mod definitions;
 mod departure;
 mod doctor;
 mod documents;

@@ -26,17 +26,17 @@ use super::forward::{self, Forwarding};
 use super::handler::BoxedHandler;
 use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
 use super::{
-    Server, audit, cache, catalogs, changes, clients, cluster, compare, console, doctor, documents, events, guests,
-    images, leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach, recovery, relays,
-    shares, tokens, vms,
+    Server, audit, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
+    events, guests, images, leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach,
+    recovery, relays, shares, tokens, vms,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
     AdjustedView, AuditView, BlobView, CatalogView, ChangeView, ClientView, ClusterView, CollectedView, ComparedView,
-    CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DocumentShareView, DocumentView, EntryView,
-    EventView, ExplainView, Fault, FaultKind, HistoryView, ImageView, LevelView, LimitsView, LogPage, LoginView,
-    NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PullView, RecipientView,
-    RecoveryView, RelayedView, TokenView, VerificationView, VmView,
+    CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView,
+    DocumentShareView, DocumentView, EntryView, EventView, ExplainView, Fault, FaultKind, HistoryView, ImageView,
+    LevelView, LimitsView, LogPage, LoginView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView,
+    PingView, PullView, RecipientView, RecoveryView, RelayedView, TokenView, VerificationView, VmView,
 };
 use blixard_transport::http::Caller;
 
@@ -498,6 +498,38 @@ fn table() -> Vec<Route> {
             documents::delete,
             "Delete a key.",
             json::<EntryView>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/definitions",
+            definitions::list,
+            "List the definitions of the VMs.",
+            json::<Vec<DefinitionView>>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/definitions/{name}",
+            definitions::show,
+            "Show the definition of a VM.",
+            json::<DefinitionView>,
+        ),
+        route(
+            Operator,
+            Method::PUT,
+            "/v1/definitions/{name}",
+            definitions::put,
+            "Create a VM, or replace its definition.",
+            json::<DefinedView>,
+        ),
+        route(
+            Operator,
+            Method::DELETE,
+            "/v1/definitions/{name}",
+            definitions::delete,
+            "Delete a VM with its disk, if it has the expected id and revision.",
+            json::<()>,
         ),
         route(Viewer, Method::GET, "/v1/vms", vms::list, "List the vms.", json::<Vec<VmView>>),
         route(Operator, Method::POST, "/v1/vms", vms::create, "Create a vm.", json::<VmView>),

@@ -85,7 +85,7 @@ impl Server {
             self.inner.raft.read(|state| {
                 let vm = state.vms.get(&id)?;
                 let waits = vm.placement.is_none().then(|| why_unplaced(&state.explain(vm, &seen.reachable), seen));
-                Some((vm_view(state, vm, Some(seen), waits), vm.spec.config_files.clone()))
+                Some((vm_view(state, vm, Some(seen), waits), vm.config_files().to_vec()))
             })
         };
         let mut seen = self.group_status().await;
@@ -165,13 +165,18 @@ fn confinement_view(seen: blixard_hypervisor::Confinement) -> ConfinementView {
     }
 }
 
-/// Returns all vms, without the live state from their nodes.
-pub(super) fn vm_views(state: &State, seen: &GroupStatus) -> Vec<VmView> {
+/// Returns the selected vms, without the live state from their nodes.
+pub(super) fn vm_views(state: &State, seen: &GroupStatus, is_selected: impl Fn(&Vm) -> bool) -> Vec<VmView> {
     let mut reasons = BTreeMap::new();
     state.explain_waiting(&seen.reachable, |vm, verdicts| {
         reasons.insert(vm.id, why_unplaced(&verdicts, seen));
     });
-    state.vms.values().map(|vm| vm_view(state, vm, Some(seen), reasons.remove(&vm.id))).collect()
+    state
+        .vms
+        .values()
+        .filter(|vm| is_selected(vm))
+        .map(|vm| vm_view(state, vm, Some(seen), reasons.remove(&vm.id)))
+        .collect()
 }
 
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
@@ -197,17 +202,17 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
     }
 
     let recorded = observed.filter(|_| is_recorded);
-    let size = state.wanted_size(vm);
+    let definition = state.definition(vm);
     VmView {
         id: vm.id,
         name: vm.name.clone(),
-        image: vm.spec.image_name.clone(),
-        image_id: vm.spec.image,
-        vcpus: size.vcpus,
-        memory_mib: size.memory_mib,
-        disk_mib: vm.spec.disk_mib,
-        publish: vm.spec.publish.clone(),
-        restart: vm.spec.restart,
+        image: definition.image.clone(),
+        image_id: vm.image(),
+        vcpus: definition.vcpus,
+        memory_mib: definition.memory.0,
+        disk_mib: definition.disk_mib(),
+        publish: definition.ports().copied().collect(),
+        restart: definition.restart,
         node: vm.placement.map(|placement| placement.node),
         epoch: vm.epoch,
         desired: vm.desired,
@@ -219,7 +224,7 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
         restarts: observed.map_or(0, |observed| observed.restarts),
         since: recorded.map(|observed| observed.since),
         created_at: vm.created_at,
-        config_files: vm.spec.config_files.iter().map(|file| unchecked_file(&file.source)).collect(),
+        config_files: definition.first_boot.files.iter().map(unchecked_file).collect(),
         live: None,
         options: options_view(state, vm),
         guest: state.guests.get(&vm.id).cloned(),
@@ -227,14 +232,15 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
 }
 
 fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
-    let (options, mut view) = (state.options_of(vm), VmOptionsView::default());
+    let (definition, mut view) = (state.definition(vm), VmOptionsView::default());
     view.boot_mode = state.boot_mode(vm);
-    let manifest = state.images.get(&vm.spec.image).map(|image| &image.manifest);
-    view.screen = options.screen || matches!(manifest, Some(blixard_core::Manifest::Disk(_)));
+    let manifest = state.images.get(&vm.image()).map(|image| &image.manifest);
+    view.screen = definition.screen || matches!(manifest, Some(blixard_core::Manifest::Disk(_)));
     let reported = state.guests.get(&vm.id).and_then(|guest| guest.size);
-    view.size_until_restart =
-        options.resize.and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
-    (view.labels, view.description) = (options.labels, options.description);
+    view.size_until_restart = state
+        .pending_resize(vm)
+        .and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
+    (view.labels, view.description) = (definition.labels.clone(), definition.description.clone());
     view
 }
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 use axum::body::Body as RawBody;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use blixard_core::{Answer, Change, Verdict, Vm, VmChange, VmId, VmName, VmPhase, VmSpec, limits};
+use blixard_core::{Answer, Change, DefineVm, FirstBoot, Verdict, Vm, VmChange, VmId, VmName, VmPhase, limits};
 use bytes::Bytes;
 use http::header;
 use tokio::sync::mpsc;
 
+use super::definitions::Labels;
 use super::outage::Source;
 use super::view::vm_views;
 use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
-use crate::agent;
 use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
 
 /// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
@@ -25,7 +25,7 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 /// Most pieces of a log or watch that wait for a slow reader.
 pub(super) const CHUNKS_WAITING_MAX: usize = 16;
 
-fn no_such(name: &VmName) -> Fault {
+pub(super) fn no_such(name: &VmName) -> Fault {
     Fault::not_found(format!("there is no vm named {name}"))
 }
 
@@ -43,7 +43,7 @@ pub(super) struct VmFreshness {
 
 impl VmFreshness {
     /// Waits until this node's state is as current as the caller asked for.
-    async fn wait(self, server: &Server) -> Result<Source, Fault> {
+    pub(super) async fn wait(self, server: &Server) -> Result<Source, Fault> {
         if self.or_stale && !self.stale {
             return server.read_or_fall_back().await;
         }
@@ -57,7 +57,7 @@ pub(super) async fn find(server: &Server, name: &VmName) -> Result<(Source, Vm),
     Ok((source, look_up(server, name, source)?))
 }
 
-fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
+pub(super) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
     server.inner.raft.read(|state| state.vm_named(name).cloned()).ok_or_else(|| match source {
         Source::AsRequested => no_such(name),
         // The VM may exist, so this is not "not found".
@@ -71,10 +71,11 @@ fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> 
 pub(super) async fn list(
     State(server): State<Server>,
     Query(freshness): Query<VmFreshness>,
+    Query(labels): Query<Labels>,
 ) -> Result<(Source, Json<Vec<VmView>>), Fault> {
     let source = freshness.wait(&server).await?;
     let seen = server.group_status().await;
-    let mut vms = server.inner.raft.read(|state| vm_views(state, &seen));
+    let mut vms = server.inner.raft.read(|state| vm_views(state, &seen, |vm| labels.select(state, vm)));
     vms.sort_by(|a, b| a.name.cmp(&b.name));
     Ok((source, Json(vms)))
 }
@@ -89,10 +90,11 @@ pub(super) async fn show(
     Ok((source, Json(view.ok_or_else(deleted)?)))
 }
 
-fn deleted() -> Fault {
+pub(super) fn deleted() -> Fault {
     Fault::not_found("the vm was deleted")
 }
 
+/// Creates a VM from the request of release 0.1.0. Its first-boot data is not checked, as in that release.
 pub(super) async fn create(
     State(server): State<Server>,
     Body(context, request): Body<CreateVm>,
@@ -101,42 +103,14 @@ pub(super) async fn create(
     if let Some(answer) = server.earlier_answer(context) {
         return changed(&server, answer?);
     }
-    let image = server.inner.raft.read(|state| state.image_named(&request.image).cloned());
-    let image = image.ok_or_else(|| Fault::not_found(format!("there is no image named {}", request.image)))?;
-    let base_mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
-    let disk_mib = request.disk_mib.unwrap_or(base_mib);
-    if disk_mib < base_mib {
-        let text = format!("a disk of {disk_mib} MiB is smaller than that of image {}, {base_mib} MiB", image.name);
-        return Err(Fault::new(FaultKind::Conflict, text));
-    }
-    let is_cd = server.inner.raft.read(|state| state.boot_mode_of_image(image.id).cdrom);
-    if is_cd && request.disk_mib.is_none() {
-        let text = format!("image {} is a CD: give the size of the disk to install on, as in --disk 20G", image.name);
-        return Err(Fault::new(FaultKind::Conflict, text));
-    }
-    let config_files = server.config_files(request.config_files).await?;
-    let mut id = VmId([0; 16]);
-    getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
-    let spec = VmSpec {
-        image: image.id,
-        image_name: image.name,
-        vcpus: request.vcpus,
-        memory_mib: request.memory_mib,
-        disk_mib,
-        publish: request.publish,
-        seed: request.seed,
-        require: request.require,
-        anti_affinity: request.anti_affinity,
-        strategy: request.strategy,
-        node: request.node,
-        restart: request.restart,
-        config_files,
-        lazy: if is_cd { Some(false) } else { request.lazy },
-    };
-    agent::check_launch(id, &request.name, &spec, &image.manifest)
-        .map_err(|refused| Fault::new(FaultKind::BadRequest, refused))?;
-    let create = Change::CreateVm { id, name: request.name, spec, start: request.start };
-    changed(&server, server.change(context, create).await?)
+
+    let start = request.start;
+    let mut command = server.define_command(None, request.into(), &FirstBoot::default()).await?;
+    command.start = start;
+    // Apply gives the other rejections, and records them in the audit trail.
+    let _ = server.check_definition(&command)?;
+    let change = server.inner.raft.read(|state| state.change_for(command))?;
+    changed(&server, server.change(context, change).await?)
 }
 
 /// Proposes a change to the vm with this name.
@@ -186,6 +160,7 @@ pub(super) async fn restart(
     changed(&server, change(&server, context, &name, |id| Change::RestartVm { id, timeout_ms }).await?)
 }
 
+/// Changes a VM by the request of release 0.2.0.
 pub(super) async fn alter(
     State(server): State<Server>,
     Path(name): Path<VmName>,
@@ -195,16 +170,14 @@ pub(super) async fn alter(
     if let Some(answer) = server.earlier_answer(context) {
         return changed(&server, answer?);
     }
-    let id = server.inner.raft.read(|state| {
-        let id = state.vm_named(&name).ok_or_else(|| no_such(&name))?.id;
-        // Apply gives the other rejections, and records them in the audit trail.
-        if let Ok((vm, _)) = state.changed_vm(id, &request)
-            && let Some(image) = state.images.get(&vm.spec.image)
-        {
-            agent::check_launch(id, &vm.name, &vm.spec, &image.manifest).map_err(Fault::bad_request)?;
-        }
-        Ok::<_, Fault>(id)
-    })?;
+
+    let found =
+        server.inner.raft.read(|state| state.vm_named(&name).map(|vm| (vm.id, state.definition(vm).into_owned())));
+    let (id, mut definition) = found.ok_or_else(|| no_such(&name))?;
+    // Apply gives the other rejections, and records them in the audit trail.
+    if request.edit(&mut definition).is_ok() {
+        let _ = server.check_definition(&DefineVm::change(id, definition))?;
+    }
     changed(&server, server.change(context, Change::ChangeVm { id, change: request }).await?)
 }
 

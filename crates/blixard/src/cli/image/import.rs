@@ -189,10 +189,34 @@ async fn add(node: &NodeAddress, name: ImageName, import: &Import, download: Opt
 
 /// Downloads the image of an entry of the library, and imports it.
 pub(in crate::cli) async fn import_entry(client: &Client, name: &ImageName, entry: &Entry) -> anyhow::Result<()> {
+    import_remote(client, name, &library::remote(name, entry).await?).await
+}
+
+/// Imports a disk from a URL, a name of the library, or a path that starts in `folder`.
+pub(in crate::cli) async fn import_source(
+    client: &Client,
+    name: &ImageName,
+    source: &str,
+    checksum: Option<&str>,
+    folder: &Path,
+) -> anyhow::Result<()> {
+    let file = folder.join(source);
+    let remote = if file.is_file() { None } else { locate(source).await? };
+    match (remote, checksum) {
+        (None, None) => import_file(client, name, &file).await,
+        (None, Some(_)) => bail!(Failure::usage("a checksum is for downloads, and the disk is no URL")),
+        (Some(mut remote), checksum) => {
+            remote.checksum = checksum.map(Hashes::parse).transpose()?.or(remote.checksum);
+            import_remote(client, name, &remote).await
+        }
+    }
+}
+
+async fn import_remote(client: &Client, name: &ImageName, remote: &Remote) -> anyhow::Result<()> {
     let import = async |download: &Download| {
         add_disk(client, name, Source::open_disk(download.path(), Some(download.name())).await?).await
     };
-    with_download(&library::remote(name, entry).await?, import).await
+    with_download(remote, import).await
 }
 
 /// Imports a disk. The same content under the same name is no error.

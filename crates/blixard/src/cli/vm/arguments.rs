@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_api::StopVm;
+use blixard_api::{LabelFilter, StopVm};
 use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
 use blixard_core::{PublishedPort, VmName};
 use clap::{Args, Subcommand};
@@ -80,7 +80,8 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
     /// Change a vm. Prints what changes at once, and what at its next start.
     #[command(after_help = "Examples:
   blixard vm set web --memory 4G --publish 443:443/tcp
-  blixard vm set web --disk 50G --label team=shop")]
+  blixard vm set web --disk 50G --label team=shop
+  blixard vm set web --require disk=ssd --unset node")]
     Set(Box<super::set::Set>),
     /// Give a vm another name.
     #[command(after_help = "Examples:
@@ -193,6 +194,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
     /// List the vms.
     #[command(after_help = "Examples:
   blixard vm list
+  blixard vm list --label team=shop
   blixard vm list --stale -o json
   blixard vm list -o name | xargs -n 1 blixard vm stop")]
     #[command(visible_alias = "ps")]
@@ -200,6 +202,8 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
         #[arg(long)]
         stale: bool,
+        #[command(flatten)]
+        labels: Labels,
         #[command(flatten)]
         output: Output,
     },
@@ -234,6 +238,14 @@ pub(in crate::cli) struct Names {
     pub(super) names: Vec<VmName>,
 }
 
+/// Arguments that select VMs by their labels.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Labels {
+    /// Select only the VMs with this label, or with any value of this key. May be repeated.
+    #[arg(long = "label", value_name = "KEY[=VALUE]")]
+    pub(in crate::cli) filters: Vec<LabelFilter>,
+}
+
 /// Arguments for waiting.
 #[derive(Debug, Clone, Copy, Args)]
 pub(in crate::cli) struct Waiting {
@@ -246,8 +258,13 @@ pub(in crate::cli) struct Waiting {
 }
 
 impl Waiting {
-    pub(super) fn limit(self) -> Option<Limit> {
-        (!self.no_wait).then_some(Limit { time: self.timeout, exit: Exit::WaitFailed })
+    /// Returns the time limit of a wait that cannot be skipped.
+    pub(in crate::cli) fn needed_limit(self) -> Limit {
+        Limit { time: self.timeout, exit: Exit::WaitFailed }
+    }
+
+    pub(in crate::cli) fn limit(self) -> Option<Limit> {
+        (!self.no_wait).then_some(self.needed_limit())
     }
 }
 

@@ -1,24 +1,23 @@
-//! `blixard vm create`: builds the requests from flags and files.
+//! `blixard vm create`: builds the definitions of new VMs from flags and files.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use blixard_api::{Client, CreateVm, ImageView, VmView};
+use blixard_api::{Client, ImageView, PutDefinition, VmView};
 use blixard_core::{
-    ConfigSource, DiskFormat, DiskPart, ImageName, Manifest, NodeId, PublishedPort, RestartPolicy, Seed, Strategy,
-    VmChange, VmName,
+    DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, PublishedPort, RestartPolicy, VmDefinition, VmName,
 };
 use blixard_hypervisor::VCPUS_MAX;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use tokio::io::AsyncReadExt;
 use tokio_util::io::StreamReader;
 
 use super::super::image::{self, library};
 use super::super::output::{self, Output};
-use super::super::values::{self, Label};
-use super::set::Properties;
-use super::{Waiting, ssh_keys, user_data};
+use super::super::values;
+use super::properties::{Properties, ReleasedProperties};
+use super::{Waiting, released};
 use crate::failure::Failure;
 
 /// Memory of a VM whose image has no other need.
@@ -31,15 +30,6 @@ const CD_SIGNATURE: &[u8] = b"CD001";
 const CD_SIGNATURE_AT: usize = 32_769;
 /// Longest wait for the first bytes of an image.
 const PEEK_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Strategy for choosing among suitable nodes.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum StrategyName {
-    /// The emptiest node.
-    Spread,
-    /// The fullest node that still has enough resources.
-    Pack,
-}
 
 /// Arguments of `blixard vm create`.
 #[derive(Debug, Args)]
@@ -82,36 +72,9 @@ pub(super) struct Settings {
     /// image's disk.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
-    /// Run the vm on this node only.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
-    node: Option<NodeId>,
-    /// Run the vm only on nodes with this label. May be repeated.
-    #[arg(long = "require", value_name = "KEY=VALUE", value_parser = values::label)]
-    require: Vec<Label>,
-    /// Keep the vms of this group on different nodes.
-    #[arg(long, value_name = "GROUP")]
-    anti_affinity: Option<String>,
-    /// Select how to choose among suitable nodes.
-    #[arg(long, value_enum, default_value_t = StrategyName::Spread)]
-    strategy: StrategyName,
     /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. May be repeated.
     #[arg(long = "publish", value_name = "PORTS")]
     publish: Vec<PublishedPort>,
-    /// Pass this file to cloud-init in the guest as user data.
-    #[arg(long, value_name = "FILE")]
-    user_data: Option<PathBuf>,
-    /// Do not check that cloud-init can read the user data.
-    #[arg(long, requires = "user_data")]
-    no_check: bool,
-    /// Allow ssh logins with this public key, with the keys in this file, or, for `agent`, with those of your
-    /// ssh-agent. May be repeated.
-    // A private key begins with hyphens, and the error about an unknown flag would print it.
-    #[arg(long = "ssh-key", value_name = "FILE|KEY", allow_hyphen_values = true)]
-    ssh_keys: Vec<String>,
-    /// Write a file in the guest at its first boot, by cloud-init. Its content is the current value of a document's
-    /// key. May be repeated.
-    #[arg(long = "config-file", value_name = "PATH=doc:DOCUMENT/KEY")]
-    config_files: Vec<ConfigSource>,
     /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
     #[arg(long, value_name = "POLICY", default_value = "on-failure", value_parser = values::restart_policy)]
     restart: RestartPolicy,
@@ -125,33 +88,20 @@ pub(super) struct Settings {
     #[arg(long)]
     no_login: bool,
     #[command(flatten)]
+    released: ReleasedProperties,
+    #[command(flatten)]
     properties: Properties,
 }
 
-/// Requests that create a vm.
-#[derive(Debug, Clone)]
-pub(super) struct NewVm {
-    pub(super) request: CreateVm,
-    /// Properties that the request cannot have, because its fields are those of release 0.1.0.
-    change: VmChange,
-}
-
-impl NewVm {
-    /// Creates the vm. Leaves none behind if its properties are refused.
-    pub(super) async fn create(&self, client: &Client) -> anyhow::Result<VmView> {
-        if self.change == VmChange::default() {
-            return Ok(client.create_vm(&self.request).await?);
-        }
-        let name = &self.request.name;
-        client.create_vm(&CreateVm { start: false, ..self.request.clone() }).await?;
-        match client.change_vm(name, &self.change).await {
-            Ok(_) if self.request.start => Ok(client.start_vm(name).await?),
-            Ok(view) => Ok(view),
-            Err(error) => {
-                client.delete_vm(name).await.with_context(|| format!("delete the incomplete vm {name} ({error})"))?;
-                Err(error.into())
-            }
-        }
+/// Creates a VM.
+pub(super) async fn send(client: &Client, request: &PutDefinition) -> anyhow::Result<VmView> {
+    let error = match client.put_definition(&request.definition.name, request).await {
+        Ok(defined) => return defined.vm.context("the node's response has no VM"),
+        Err(error) => error,
+    };
+    match released::Requests::of(request).filter(|_| error.needs_upgrade()) {
+        Some(requests) => requests.send(client).await,
+        None => Err(error.into()),
     }
 }
 
@@ -162,8 +112,8 @@ impl Create {
     }
 
     /// Imports the file of `--cdrom`, and completes the requests with the sizes that the image needs.
-    pub(super) async fn prepare(&self, client: &Client, vms: &mut [NewVm]) -> anyhow::Result<()> {
-        let name = &vms[0].request.image;
+    pub(super) async fn prepare(&self, client: &Client, vms: &mut [PutDefinition]) -> anyhow::Result<()> {
+        let name = &vms[0].definition.image;
         if let Some(file) = self.cd_file() {
             image::import_file(client, name, file).await?;
         }
@@ -174,7 +124,7 @@ impl Create {
     }
 
     /// Builds the requests for each vm.
-    pub(super) fn vms(&self) -> anyhow::Result<Vec<NewVm>> {
+    pub(super) fn vms(&self) -> anyhow::Result<Vec<PutDefinition>> {
         let image = match (&self.image, self.cd_file(), self.cdrom.as_deref().unwrap_or_default()) {
             (Some(image), ..) => image.clone(),
             (None, Some(file), _) => image::name_after(&file.to_string_lossy())?,
@@ -184,12 +134,12 @@ impl Create {
             })?,
         };
         let mut vm = self.settings.vm(self.name.clone(), image)?;
-        vm.request.start = !self.no_start;
-        vm.change.cdrom = self.cdrom.is_some().then_some(true);
+        vm.start = !self.no_start;
+        vm.definition.cdrom = self.cdrom.is_some();
         let Some(count) = self.count else { return Ok(vec![vm]) };
         let numbered = |number| {
             let mut vm = vm.clone();
-            vm.request.name = format!("{}-{number}", self.name).parse().map_err(Failure::usage)?;
+            vm.definition.name = format!("{}-{number}", self.name).parse().map_err(Failure::usage)?;
             Ok(vm)
         };
         (1..=count).map(numbered).collect()
@@ -201,52 +151,36 @@ impl Settings {
     ///
     /// # Errors
     /// Fails when a file cannot be read, or its content is invalid for its flag.
-    pub(super) fn vm(&self, name: VmName, image: ImageName) -> anyhow::Result<NewVm> {
-        let user_data = self.user_data.as_deref().map(user_data::read).transpose().context("--user-data")?;
-        let mut ssh_keys = Vec::new();
-        for value in &self.ssh_keys {
-            ssh_keys.extend(ssh_keys::read(value).context("--ssh-key")?);
+    pub(super) fn vm(&self, name: VmName, image: ImageName) -> anyhow::Result<PutDefinition> {
+        let mut definition = VmDefinition::new(name, image);
+        (definition.vcpus, definition.memory) = (self.vcpus, Mebibytes(self.memory.unwrap_or(MEMORY_MIB)));
+        if let Some(mib) = self.disk {
+            definition.set_disk_size(Mebibytes(mib));
         }
-        if let Some(text) = user_data.as_ref().filter(|_| !self.no_check)
-            && let Some(warning) = user_data::check(text, !ssh_keys.is_empty()).context("--user-data")?
-        {
-            output::note(&format!("warning: {warning}"));
-        }
-        let mut change = self.properties.change();
-        change.login = self.no_login.then_some(false);
-        let request = CreateVm {
-            name,
-            image,
-            vcpus: self.vcpus,
-            memory_mib: self.memory.unwrap_or(MEMORY_MIB),
-            disk_mib: self.disk,
-            publish: self.publish.clone(),
-            seed: Seed { user_data, ssh_keys },
-            require: self.require.iter().map(|label| (label.key.clone(), label.value.clone())).collect(),
-            anti_affinity: self.anti_affinity.clone(),
-            strategy: match self.strategy {
-                StrategyName::Spread => Strategy::Spread,
-                StrategyName::Pack => Strategy::Pack,
-            },
-            node: self.node,
-            restart: self.restart,
-            config_files: self.config_files.clone(),
-            lazy: (self.lazy || self.no_lazy).then_some(self.lazy),
-            start: true,
-        };
-        Ok(NewVm { request, change })
+        definition.publish(&self.publish);
+        definition.restart = self.restart;
+        definition.lazy = (self.lazy || self.no_lazy).then_some(self.lazy);
+        definition.first_boot.login = !self.no_login;
+
+        let edits = self.properties.read()?;
+        self.released.change().edit(&mut definition)?;
+        edits.edit(&mut definition);
+
+        let mut request = PutDefinition::new(definition);
+        (request.only_new, request.unchecked_user_data) = (true, edits.has_unchecked_user_data());
+        Ok(request)
     }
 
     /// Gives VMs of one image the memory and disk that its system needs, unless flags have set them.
     pub(super) async fn size(
         &self,
         client: &Client,
-        vms: &mut [NewVm],
+        vms: &mut [PutDefinition],
         entry: Option<&image::Entry>,
     ) -> anyhow::Result<()> {
         let is_set = self.memory.is_some() && (self.disk.is_some() || entry.is_none());
         let Some(first) = vms.first().filter(|_| !is_set) else { return Ok(()) };
-        let image = client.image(&first.request.image).await?;
+        let image = client.image(&first.definition.image).await?;
         // The library has only bootable disks, so a kernel has the name of an entry by chance.
         let Manifest::Disk(disk) = &image.manifest else { return Ok(()) };
 
@@ -255,7 +189,7 @@ impl Settings {
         let memory_mib = match self.memory {
             Some(mib) => mib,
             // An installer may have been imported under the name of a cloud image, which needs less.
-            None if first.change.cdrom == Some(true) || is_cd(client, &image, disk).await => {
+            None if first.definition.cdrom || is_cd(client, &image, disk).await => {
                 listed_memory_mib.unwrap_or(0).max(CD_MEMORY_MIB)
             }
             None => listed_memory_mib.unwrap_or(MEMORY_MIB),
@@ -275,7 +209,10 @@ impl Settings {
         }
 
         for vm in vms {
-            (vm.request.memory_mib, vm.request.disk_mib) = (memory_mib, disk_mib);
+            vm.definition.memory = Mebibytes(memory_mib);
+            if let Some(mib) = disk_mib {
+                vm.definition.set_disk_size(Mebibytes(mib));
+            }
         }
         Ok(())
     }

@@ -8,11 +8,13 @@ mod explain;
 mod forward;
 mod log_reader;
 mod logs;
-mod retry;
+mod properties;
+mod released;
+pub(super) mod retry;
 pub(super) mod run;
 mod screen;
 mod seed_file;
-mod set;
+pub(super) mod set;
 pub(super) mod ssh;
 mod ssh_keys;
 pub(super) mod terminal;
@@ -28,8 +30,7 @@ use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
 use super::output::{self, Output};
 use crate::failure::{Exit, exit_of};
-pub(super) use arguments::Verb;
-use arguments::Waiting;
+pub(super) use arguments::{Labels, Verb, Waiting};
 pub(super) use logs::plain_text;
 use wait::{Goal, Limit, Wait};
 
@@ -41,7 +42,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| {
                 create.prepare(client, &mut vms).await?;
                 let wait = async |view| outcome(client, view, create.waiting.limit(), create.output).await;
-                change_all(&vms, async |vm| vm.create(client).await, wait).await
+                change_all(&vms, async |vm| create::send(client, vm).await, wait).await
             })
             .await
         }
@@ -57,8 +58,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Forward { vm, ports } => node.ask(async |client| forward::run(client, &vm.name, &ports).await).await,
         Verb::Screen { vm, port } => node.ask(async |client| vnc::run(client, &vm.name, port).await).await,
         Verb::Set(set) => {
-            let change = set.change()?;
-            node.ask(async |client| set.run(client, &change).await).await
+            let changes = set.changes()?;
+            node.ask(async |client| set.run(client, &changes).await).await
         }
         Verb::Rename { vm, new, output } => {
             node.ask(async |client| set::rename(client, &vm.name, new, output).await).await
@@ -87,20 +88,32 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Delete { vms, confirmation, waiting, output } => {
             node.ask(async |client| delete(client, &vms.names, confirmation, waiting, output).await).await
         }
-        Verb::Status { vm, output } => {
-            node.ask(async |client| output.show(&client.vm(&vm.name).await?, text::status, name_of)).await
-        }
+        Verb::Status { vm, output } => node.ask(async |client| status(client, &vm.name, output).await).await,
         Verb::Explain { vm, all, output } => {
             let text = |view: &ExplainView| explain::text(view, all);
             node.ask(async |client| output.show(&client.explain_vm(&vm.name).await?, text, fitting)).await
         }
-        Verb::List { stale, output } => {
+        Verb::List { stale, labels, output } => {
             let names = |vms: &Vec<VmView>| vms.iter().map(|vm| vm.name.clone()).collect();
-            node.ask(async |client| output.show(&client.vms(stale).await?, |vms| text::list(vms), names)).await
+            node.ask(async |client| {
+                output.show(&client.vms_with_labels(stale, &labels.filters).await?, |vms| text::list(vms), names)
+            })
+            .await
         }
         Verb::Logs(logs) => node.ask(async |client| logs::run(client, logs).await).await,
         Verb::Console { vm } => node.ask(async |client| console::run(client, &vm.name).await).await,
     }
+}
+
+/// Prints a VM. The table also has the properties that only its definition shows.
+async fn status(client: &Client, name: &VmName, output: Output) -> anyhow::Result<()> {
+    let (vm, read) = tokio::join!(client.vm(name), client.definition(name));
+    let vm = vm?;
+    let read = match read {
+        Err(error) if error.needs_upgrade() => None,
+        read => Some(read?).filter(|read| read.id == vm.id),
+    };
+    output.show(&vm, |vm| text::status(vm, read.as_ref().map(|read| &read.definition)), name_of)
 }
 
 fn name_of(view: &VmView) -> Vec<VmName> {

@@ -1,4 +1,4 @@
-//! Retries for requests that only the vm's own node can answer.
+//! Retries for requests that wait for a leader, or for the VM's own node.
 //!
 //! A node that has just started, or is cut off, does not know the addresses of the others yet. It learns them within
 //! seconds.
@@ -11,16 +11,16 @@ use tokio::time::Instant;
 use super::super::output;
 
 /// Time after which a request is given up. A node restarts, and a lost leader is replaced, within seconds.
-pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(in crate::cli) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Wait between two attempts.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(in crate::cli) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Repeats a request until it succeeds, fails with a permanent error, or `timeout` has passed. `what` is the result's name
 /// in messages.
 ///
 /// # Errors
 /// Returns the last error.
-pub(super) async fn retry<T>(
+pub(in crate::cli) async fn retry<T>(
     client: &mut Client,
     timeout: Duration,
     what: &str,

@@ -9,7 +9,7 @@ use clap::Args;
 use super::super::connect::NodeAddress;
 use super::super::image::{self, library};
 use super::super::output;
-use super::create::Settings;
+use super::create::{self, Settings};
 use super::ssh::{Patience, Session, boot};
 use super::text;
 use super::wait::{Goal, Limit, Wait};
@@ -82,7 +82,7 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
 
         let mut number = 1;
         let view = loop {
-            let error = match vm.create(client).await {
+            let error = match create::send(client, &vm).await {
                 Ok(view) => break view,
                 Err(error) => error,
             };
@@ -90,12 +90,12 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
             let taken: Vec<VmName> = client.vms(false).await?.into_iter().map(|vm| vm.name).collect();
             let is_conflict =
                 matches!(error.downcast_ref(), Some(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict);
-            if run.name.is_some() || !is_conflict || !taken.contains(&vm.request.name) {
+            if run.name.is_some() || !is_conflict || !taken.contains(&vm.definition.name) {
                 return Err(error);
             }
-            while taken.contains(&vm.request.name) {
+            while taken.contains(&vm.definition.name) {
                 number += 1;
-                vm.request.name = numbered(number)?;
+                vm.definition.name = numbered(number)?;
             }
         };
         let limit = Limit { time: run.patience.time, exit: Exit::WaitFailed };

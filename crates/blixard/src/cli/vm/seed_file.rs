@@ -36,8 +36,3 @@ fn read_bounded(content: impl Read) -> anyhow::Result<Vec<u8>> {
 pub(super) fn too_large() -> String {
     format!("it is larger than {} KiB, the maximum for cloud-init", SEED_BYTES_MAX >> 10)
 }
-
-/// Returns true for the first line of a private key in the formats of OpenSSH, PEM, SSH.com or PuTTY.
-pub(super) fn begins_private_key(line: &str) -> bool {
-    line.contains("PuTTY-User-Key-File") || (line.contains("----") && line.contains("PRIVATE KEY"))
-}

@@ -1,52 +1,29 @@
 //! `blixard vm set` and `blixard vm rename`: change a vm, and say when each change takes effect.
 
-use blixard_api::{AdjustedView, Client, VmView};
+use anyhow::Context;
+use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
-use blixard_core::{Firmware, PublishedPort, RestartPolicy, VmChange, VmName, VmPhase};
+use blixard_core::{Difference, PublishedPort, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use super::super::output::{self, Output};
-use super::super::values::{self, Label};
+use super::super::values;
+use super::properties::{Edits, Properties, ReleasedProperties};
 use crate::failure::Failure;
 
+/// Most tries to change a definition that other clients change at the same time.
+const TRIES_MAX: usize = 10;
+
+/// Property that `--unset` resets, by the name of its flag.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum FirmwareName {
-    Bios,
-    Uefi,
-}
-
-/// Properties that `vm create` and `vm set` share.
-#[derive(Debug, Args)]
-pub(super) struct Properties {
-    /// Set a label of the vm, for you and your tools. May be repeated.
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
-    labels: Vec<Label>,
-    /// Describe the vm in one line.
-    #[arg(long, value_name = "TEXT")]
-    description: Option<String>,
-    /// Boot with this firmware. Default: the one that the image needs.
-    #[arg(long, value_enum)]
-    firmware: Option<FirmwareName>,
-    /// Give the VM a screen and a tablet as pointer, for `blixard vm screen`. --screen=off removes them. A VM that boots
-    /// from a disk or CD always has the screen.
-    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
-    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
-    screen: Option<bool>,
-}
-
-impl Properties {
-    pub(super) fn change(&self) -> VmChange {
-        let mut change = VmChange::default();
-        change.labels = self.labels.iter().map(|label| (label.key.clone(), Some(label.value.clone()))).collect();
-        change.description.clone_from(&self.description);
-        change.screen = self.screen;
-        change.firmware = self.firmware.map(|name| match name {
-            FirmwareName::Bios => Firmware::Bios,
-            FirmwareName::Uefi => Firmware::Uefi,
-        });
-        change
-    }
+enum Unset {
+    Node,
+    Require,
+    AntiAffinity,
+    UserData,
+    SshKey,
+    ConfigFile,
 }
 
 /// Arguments of `blixard vm set`.
@@ -74,7 +51,12 @@ pub(in crate::cli) struct Set {
     #[arg(long, value_name = "POLICY", value_parser = values::restart_policy)]
     restart: Option<RestartPolicy>,
     #[command(flatten)]
+    released: ReleasedProperties,
+    #[command(flatten)]
     properties: Properties,
+    /// Remove the values of one of the flags above. May be repeated.
+    #[arg(long, value_name = "FLAG", value_enum)]
+    unset: Vec<Unset>,
     /// Remove a label. May be repeated.
     #[arg(long = "remove-label", value_name = "KEY")]
     removed_labels: Vec<String>,
@@ -91,23 +73,68 @@ struct Changed {
     at_next_start: Vec<&'static str>,
     /// Reason why the running guest does not have the new ports, disk size, processors or memory.
     not_live: Option<String>,
+    /// Changes of the properties that the lists above do not cover.
+    differences: Vec<Difference>,
+}
+
+/// Changes that the flags ask for.
+pub(super) struct Changes<'a> {
+    released: VmChange,
+    edits: Edits<'a>,
 }
 
 impl Set {
-    pub(super) fn change(&self) -> anyhow::Result<VmChange> {
-        let mut change = self.properties.change();
+    pub(super) fn changes(&self) -> anyhow::Result<Changes<'_>> {
+        let (mut change, edits) = (self.released.change(), self.properties.read()?);
         (change.vcpus, change.memory_mib, change.disk_mib) = (self.vcpus, self.memory, self.disk);
         (change.publish, change.unpublish, change.restart) =
             (self.publish.clone(), self.unpublish.clone(), self.restart);
         change.labels.extend(self.removed_labels.iter().map(|key| (key.clone(), None)));
-        if change == VmChange::default() {
+        if change == VmChange::default() && edits.are_empty() && self.unset.is_empty() {
             return Err(Failure::usage("no change is given").next_step("see `blixard vm set --help`").into());
         }
-        Ok(change)
+        Ok(Changes { released: change, edits })
     }
 
-    pub(super) async fn run(&self, client: &Client, change: &VmChange) -> anyhow::Result<()> {
-        let mut vm = client.change_vm(&self.name, change).await?;
+    /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
+    async fn write(&self, client: &Client, changes: &Changes<'_>) -> anyhow::Result<(VmView, Vec<Difference>)> {
+        if changes.edits.are_empty() && self.unset.is_empty() {
+            // This request needs no read before it, and works with nodes of release 0.2.0.
+            return Ok((client.change_vm(&self.name, &changes.released).await?, Vec::new()));
+        }
+
+        let mut read = client.definition(&self.name).await?;
+        let mut tries = 1;
+        loop {
+            let mut released = read.definition.clone();
+            changes.released.edit(&mut released).map_err(|rejection| ClientError::Fault(rejection.into()))?;
+            let mut request = PutDefinition::new(released.clone()).expecting(&read);
+            self.unset.iter().for_each(|property| property.reset(&mut request.definition));
+            changes.edits.edit(&mut request.definition);
+            request.unchecked_user_data = changes.edits.has_unchecked_user_data();
+
+            let error = match client.put_definition(&self.name, &request).await {
+                Ok(mut defined) => {
+                    let own = released.differences(&request.definition);
+                    defined.differences.retain(|made| own.iter().any(|asked| asked.property == made.property));
+                    return Ok((defined.vm.context("the node's response has no VM")?, defined.differences));
+                }
+                Err(error) => error,
+            };
+            if tries == TRIES_MAX || !matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict) {
+                return Err(error.into());
+            }
+            let again = client.definition(&self.name).await?;
+            if again.id != read.id || again.revision == read.revision {
+                return Err(error.into());
+            }
+            (read, tries) = (again, tries + 1);
+        }
+    }
+
+    pub(super) async fn run(&self, client: &Client, changes: &Changes<'_>) -> anyhow::Result<()> {
+        let (mut vm, differences) = self.write(client, changes).await?;
+        let change = &changes.released;
         let named = |properties: &[(&'static str, bool)]| -> Vec<&'static str> {
             properties.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| *name).collect()
         };
@@ -135,11 +162,33 @@ impl Set {
         for (has_changed, names) in [(has_devices, devices), (has_size, size)] {
             if has_changed { &mut now } else { &mut at_next_start }.extend(names);
         }
-        self.output.show(&Changed { vm, now, at_next_start, not_live }, text, |changed| super::name_of(&changed.vm))
+        self.output.show(&Changed { vm, now, at_next_start, not_live, differences }, text, |changed| {
+            super::name_of(&changed.vm)
+        })
     }
 }
 
-fn text(Changed { vm, now, at_next_start, not_live }: &Changed) -> String {
+impl Unset {
+    fn reset(self, definition: &mut VmDefinition) {
+        match self {
+            Self::Node => definition.placement.node = None,
+            Self::Require => definition.placement.require.clear(),
+            Self::AntiAffinity => definition.placement.anti_affinity = None,
+            Self::UserData => definition.first_boot.user_data = None,
+            Self::SshKey => definition.first_boot.ssh_keys.clear(),
+            Self::ConfigFile => definition.first_boot.files.clear(),
+        }
+    }
+}
+
+/// Describes a difference in one line.
+pub(in crate::cli) fn difference_text(difference: &Difference) -> String {
+    let Difference { property, from, to, applies, note, .. } = difference;
+    let note = note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
+    output::clean(&format!("{property}: {from} -> {to} (applies {applies}{note})"))
+}
+
+fn text(Changed { vm, now, at_next_start, not_live, differences }: &Changed) -> String {
     let mut text = String::new();
     if !now.is_empty() {
         text += &format!("vm {}: changed now: {}\n", vm.name, now.join(", "));
@@ -152,7 +201,10 @@ fn text(Changed { vm, now, at_next_start, not_live }: &Changed) -> String {
     if let Some(reason) = not_live {
         text += &format!("not changed in the running guest: {}\n", output::clean(reason));
     }
-    text
+    for difference in differences {
+        text += &format!("vm {}: {}\n", vm.name, difference_text(difference));
+    }
+    if text.is_empty() { format!("vm {} has these values already\n", vm.name) } else { text }
 }
 
 /// Renames a vm.

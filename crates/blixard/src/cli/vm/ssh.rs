@@ -4,7 +4,7 @@
 //! login and from the end of the guest's program. ssh reads no configuration file. It checks no host key, because the
 //! tunnel already leads to exactly one guest.
 
-mod arguments;
+pub(in crate::cli) mod arguments;
 pub(super) mod boot;
 mod command;
 pub(in crate::cli) mod config;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use blixard_api::first_boot::{begins_private_key, is_authorized_key, key_type, take_field};
 use data_encoding::BASE64;
 
 use super::seed_file;
@@ -20,9 +21,6 @@ const AGENT_ANSWER_BYTES_MAX: u32 = 256 << 10;
 /// Message of the agent protocol that asks for all public keys, and the type of its answer.
 const REQUEST_IDENTITIES: [u8; 5] = [0, 0, 0, 1, 11];
 const IDENTITIES_ANSWER: u8 = 12;
-/// Beginning of the name of each type of key, and the number of fields that follow the name in a key.
-const TYPES: [(&str, usize); 6] =
-    [("ssh-rsa", 2), ("ssh-dss", 4), ("ssh-", 1), ("ecdsa-", 2), ("sk-ssh-", 2), ("sk-ecdsa-", 3)];
 
 /// Returns the keys of one `--ssh-key`: those in a file, those of the agent, or the value itself.
 pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
@@ -30,10 +28,10 @@ pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
     if !is_file && value == AGENT {
         return of_agent().context("ask ssh-agent for its keys");
     }
-    let is_text = !is_file && (value.contains("AAAA") || value.contains('\n') || seed_file::begins_private_key(value));
+    let is_text = !is_file && (value.contains("AAAA") || value.contains('\n') || begins_private_key(value));
     let (name, text) =
         if is_text { ("the value", value.to_owned()) } else { (value, seed_file::read(value.as_ref())?) };
-    if text.lines().any(seed_file::begins_private_key) {
+    if text.lines().any(begins_private_key) {
         let is_openssh_file = !is_text && !text.contains("PuTTY");
         let example = if is_openssh_file { format!(", {name}.pub") } else { String::new() };
         bail!(Failure::usage(format!("{name} is a private key: give the public one{example}")));
@@ -54,12 +52,6 @@ pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
     Ok(keys)
 }
 
-/// Returns true when a line has a type followed by a key of that type. Options may come before them.
-fn is_authorized_key(line: &str) -> bool {
-    let mut pairs = line.split_whitespace().zip(line.split_whitespace().skip(1));
-    pairs.any(|(name, key)| BASE64.decode(key.as_bytes()).is_ok_and(|key| type_of(&key) == Some(name)))
-}
-
 /// Reads the lines of a key in the format that PuTTY exports, up to its last line.
 fn of_rfc_4716<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
     let (mut encoded, mut continues_header) = (String::new(), false);
@@ -73,20 +65,7 @@ fn of_rfc_4716<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
 }
 
 fn line_of(key: &[u8]) -> Option<String> {
-    Some(format!("{} {}", type_of(key)?, BASE64.encode(key)))
-}
-
-/// Returns the type of a key, if the key has all its fields.
-fn type_of(mut key: &[u8]) -> Option<&str> {
-    let name = str::from_utf8(take_field(&mut key)?).ok()?;
-    let (_, fields) = TYPES.iter().find(|(prefix, _)| name.starts_with(prefix))?;
-    (0..*fields).all(|_| take_field(&mut key).is_some()).then_some(name)
-}
-
-/// Removes a length and that many bytes from the start.
-fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = u32::from_be_bytes(bytes.split_off(..4)?.try_into().ok()?);
-    bytes.split_off(..usize::try_from(length).ok()?)
+    Some(format!("{} {}", key_type(key)?, BASE64.encode(key)))
 }
 
 fn of_agent() -> anyhow::Result<Vec<String>> {

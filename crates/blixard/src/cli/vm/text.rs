@@ -1,9 +1,24 @@
 //! Text output for vms: lines and tables.
 
 use blixard_api::{ConfinementView, TransferView, VmView};
-use blixard_core::{Firmware, Power, RestartPolicy};
+use blixard_core::{Firmware, Power, VmDefinition};
 
 use super::super::output::{self, Table};
+
+/// Properties of a definition that [`details`] shows in words of its own.
+const IN_DETAILS: [&str; 11] = [
+    "description",
+    "labels",
+    "vcpus",
+    "memory",
+    "disks",
+    "network_cards",
+    "firmware",
+    "cdrom",
+    "screen",
+    "first_boot.files",
+    "restart",
+];
 
 /// Returns the word for the state of a VM: its phase, unless its node does not answer.
 pub(in crate::cli) fn state(view: &VmView) -> &str {
@@ -66,8 +81,15 @@ pub(in crate::cli) fn outcome(view: &VmView) -> String {
 }
 
 /// Formats all details of a vm.
-pub(super) fn status(view: &VmView) -> String {
-    details(view).render()
+pub(super) fn status(view: &VmView, definition: Option<&VmDefinition>) -> String {
+    let mut table = details(view);
+    if let Some(definition) = definition {
+        let default = VmDefinition::new(definition.name.clone(), definition.image.clone());
+        for chosen in default.differences(definition).iter().filter(|it| !IN_DETAILS.contains(&it.property.as_str())) {
+            table.row([&chosen.property, &chosen.to]);
+        }
+    }
+    table.render()
 }
 
 /// Returns the details of a vm as names and values.
@@ -90,12 +112,7 @@ pub(in crate::cli) fn details(view: &VmView) -> Table {
     }
     table.row([&"disk", &disk_text(view)]);
     table.row([&"published", &output::list(&view.publish)]);
-    let policy = match view.restart {
-        RestartPolicy::Always => "always".to_owned(),
-        RestartPolicy::Never => "never".to_owned(),
-        RestartPolicy::OnFailure { limit } => format!("on-failure:{limit}"),
-    };
-    table.row([&"restart", &format!("{policy}, {} in this run", view.restarts)]);
+    table.row([&"restart", &format!("{}, {} in this run", view.restart, view.restarts)]);
     optional_rows(&mut table, view);
     for file in &view.config_files {
         let state = match file.changed {
@@ -229,7 +246,7 @@ pub(in crate::cli) mod tests {
             memory_mib: 256,
             disk_mib: 0,
             publish: vec![],
-            restart: RestartPolicy::Never,
+            restart: blixard_core::RestartPolicy::Never,
             node: Some(NodeId(2)),
             epoch: 1,
             desired: Desired { power: Power::On, run: 1, stop_timeout_ms: 30_000, deleting: false },
@@ -315,7 +332,7 @@ pub(in crate::cli) mod tests {
     fn reasons_are_shown_without_control_characters() {
         let failed = VmView { reason: Some("qemu: \x1b[31mno\n".to_owned()), retrying: true, ..view("failed") };
         assert!(progress(&failed, None).ends_with("(will be retried)"));
-        for text in [status(&failed), list(&[failed])] {
+        for text in [status(&failed, None), list(&[failed])] {
             assert!(text.contains("qemu: \\u{1b}[31mno") && !text.contains('\x1b'), "{text}");
         }
     }

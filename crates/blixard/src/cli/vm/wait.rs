@@ -80,24 +80,24 @@ enum End {
 
 /// Time limit of a wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Limit {
+pub(in crate::cli) struct Limit {
     /// Longest time to wait.
-    pub(super) time: Duration,
+    pub(in crate::cli) time: Duration,
     /// Exit code when the time is over.
-    pub(super) exit: Exit,
+    pub(in crate::cli) exit: Exit,
 }
 
 /// Goal and time limit of a wait.
 #[derive(Debug)]
-pub(super) struct Wait {
+pub(in crate::cli) struct Wait {
     /// Name of the vm.
-    pub(super) name: VmName,
+    pub(in crate::cli) name: VmName,
     /// Id of the vm. It tells the vm from a later one of the same name.
-    pub(super) id: VmId,
+    pub(in crate::cli) id: VmId,
     /// State to wait for.
-    pub(super) goal: Goal,
+    pub(in crate::cli) goal: Goal,
     /// Time limit.
-    pub(super) limit: Limit,
+    pub(in crate::cli) limit: Limit,
 }
 
 impl Wait {
@@ -105,7 +105,7 @@ impl Wait {
     ///
     /// # Errors
     /// Fails when the goal can no longer be reached, at the time limit, or when the user interrupts.
-    pub(super) async fn run(&self, client: &Client) -> anyhow::Result<Option<VmView>> {
+    pub(in crate::cli) async fn run(&self, client: &Client) -> anyhow::Result<Option<VmView>> {
         let line = StatusLine::start();
         line.set(&format!("vm {}: no node has reported its state yet", self.name));
         let mut last = None;

@@ -13,7 +13,7 @@ use super::command::GuestCommand;
 use crate::cli::values;
 
 /// Ending of the host names that the configuration of ssh covers.
-pub(super) const DOMAIN: &str = ".blixard";
+pub(in crate::cli) const DOMAIN: &str = ".blixard";
 
 /// A VM, and the user to log in as.
 #[derive(Debug, Clone, PartialEq, Eq)]

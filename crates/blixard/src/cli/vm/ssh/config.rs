@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use blixard_api::ssh;
+use blixard_node::transport::write_private;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::arguments::DOMAIN;
@@ -54,6 +55,13 @@ pub(in crate::cli) fn print(node: &NodeAddress) -> anyhow::Result<()> {
         path.display()
     ));
     Ok(())
+}
+
+/// Writes the configuration to a file of its own, for `ssh -F`. Returns its path, quoted for a shell.
+pub(in crate::cli) fn write(node: &NodeAddress) -> anyhow::Result<String> {
+    let path = login::folder(node)?.join("config");
+    write_private(&path, section(node)?.as_bytes())?;
+    Ok(quoted(&path.to_string_lossy()))
 }
 
 fn section(node: &NodeAddress) -> anyhow::Result<String> {

@@ -1,0 +1,74 @@
+//! Requests about the definitions of VMs.
+
+use blixard_core::VmName;
+use http::Method;
+
+use super::documents::escaped;
+use super::{Client, ClientError};
+use crate::fault::FaultKind;
+use crate::views::{DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition, VmView};
+
+impl Client {
+    /// Lists the definitions of the VMs whose labels meet all filters, by name.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn definitions(&self, filters: &[LabelFilter]) -> Result<Vec<DefinitionView>, ClientError> {
+        self.get(&format!("/v1/definitions?stale=false{}", label_query(filters))).await
+    }
+
+    /// Returns the definition of a VM.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn definition(&self, name: &VmName) -> Result<DefinitionView, ClientError> {
+        self.get(&format!("/v1/definitions/{name}{}", self.fallback_query('?'))).await
+    }
+
+    /// Creates the VM with this name, or replaces its definition.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn put_definition(&self, name: &VmName, request: &PutDefinition) -> Result<DefinedView, ClientError> {
+        self.call(Method::PUT, &format!("/v1/definitions/{name}"), Some(request)).await
+    }
+
+    /// Deletes a VM and all its files, if it meets the conditions.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn delete_definition(&self, name: &VmName, conditions: DeleteDefinition) -> Result<(), ClientError> {
+        let id = conditions.id.map_or_else(String::new, |id| format!("&id={id}"));
+        let revision = conditions.revision.map_or_else(String::new, |revision| format!("&revision={revision}"));
+        let path = format!("/v1/definitions/{name}?dry_run={}{id}{revision}", conditions.dry_run);
+        self.call(Method::DELETE, &path, None::<&()>).await
+    }
+
+    /// Lists the VMs whose labels meet all filters.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn vms_with_labels(&self, stale: bool, filters: &[LabelFilter]) -> Result<Vec<VmView>, ClientError> {
+        let path = format!("/v1/vms?stale={stale}{}{}", label_query(filters), self.fallback_query('&'));
+        let mut vms: Vec<VmView> = self.get(&path).await?;
+        // Nodes before release 0.3.0 ignore the filters.
+        vms.retain(|vm| LabelFilter::all_match(filters, &vm.options.labels));
+        Ok(vms)
+    }
+}
+
+impl ClientError {
+    /// Returns true if the node's release does not know the request, or the feature level does not allow it yet. Only
+    /// the message shows this, because older releases have no kind for it.
+    pub fn needs_upgrade(&self) -> bool {
+        match self {
+            Self::Fault(fault) if fault.kind == FaultKind::NotFound => fault.message == "the API has no such path",
+            Self::Fault(fault) if fault.kind == FaultKind::Forbidden => fault.message.contains("needs feature level"),
+            _ => false,
+        }
+    }
+}
+
+fn label_query(filters: &[LabelFilter]) -> String {
+    filters.iter().map(|filter| format!("&label={}", escaped(&filter.to_string()))).collect()
+}

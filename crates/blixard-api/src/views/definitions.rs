@@ -1,0 +1,183 @@
+//! Requests and responses about the definitions of VMs.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use blixard_core::{BlobHash, Difference, Revision, VmDefinition, VmId};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{VmView, yes};
+
+/// Definition of a VM, with what identifies this version of it.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DefinitionView {
+    /// Id of the VM. A later VM of the same name has another one.
+    pub id: VmId,
+    /// Revision of the definition.
+    pub revision: Revision,
+    /// The definition. Properties that have their default are left out. A viewer gets no user data.
+    pub definition: VmDefinition,
+    /// BLAKE3 hash of the user data; `null` if the VM has none.
+    pub user_data_hash: Option<BlobHash>,
+    /// True if the VM is being deleted.
+    pub deleting: bool,
+}
+
+impl DefinitionView {
+    /// Creates the view of a VM that is not being deleted.
+    pub fn new(id: VmId, definition: VmDefinition) -> Self {
+        let (revision, user_data_hash) = (definition.revision(), definition.first_boot.user_data_hash());
+        Self { id, revision, definition, user_data_hash, deleting: false }
+    }
+
+    /// Returns true if the caller's role did not allow it to read the user data.
+    pub fn lacks_user_data(&self) -> bool {
+        self.user_data_hash.is_some() && self.definition.first_boot.user_data.is_none()
+    }
+}
+
+/// Request to create a VM, or to replace the definition of the VM that the path names.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PutDefinition {
+    /// The whole definition. Another name than that of the path renames the VM.
+    pub definition: VmDefinition,
+    /// Id that the VM must have. With it, the request creates no VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<VmId>,
+    /// Revision that the VM must have. With it, the request creates no VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+    /// True to fail if the VM exists.
+    #[serde(default)]
+    pub only_new: bool,
+    /// True to start a new VM at once. An existing VM is neither started nor stopped.
+    #[serde(default = "yes")]
+    pub start: bool,
+    /// True to check the request and describe its result, and to change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// True to accept user data that cloud-init seems unable to read.
+    #[serde(default)]
+    pub unchecked_user_data: bool,
+}
+
+impl PutDefinition {
+    /// Creates a request that creates and starts the VM, or changes it if it exists.
+    pub fn new(definition: VmDefinition) -> Self {
+        let (id, revision) = (None, None);
+        Self { definition, id, revision, only_new: false, start: true, dry_run: false, unchecked_user_data: false }
+    }
+
+    /// Makes the request fail unless the VM is still as it was read.
+    #[must_use]
+    pub fn expecting(self, read: &DefinitionView) -> Self {
+        Self { id: Some(read.id), revision: Some(read.revision), ..self }
+    }
+}
+
+/// Conditions for the deletion of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, JsonSchema, Deserialize)]
+#[non_exhaustive]
+pub struct DeleteDefinition {
+    /// Id that the VM must have.
+    pub id: Option<VmId>,
+    /// Revision that the VM must have.
+    pub revision: Option<Revision>,
+    /// True to check the request, and to change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl DeleteDefinition {
+    /// Creates conditions that hold while the VM is as it was read.
+    pub fn expecting(read: &DefinitionView) -> Self {
+        Self { id: Some(read.id), revision: Some(read.revision), dry_run: false }
+    }
+}
+
+/// Effect of a [`PutDefinition`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Effect {
+    /// The VM is new.
+    Created,
+    /// The VM has another definition.
+    Changed,
+    /// The VM had this definition already.
+    Unchanged,
+    /// An effect that only a newer release knows.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Result of a [`PutDefinition`], or the result that its dry run would have.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DefinedView {
+    /// Effect of the request.
+    pub effect: Effect,
+    /// Changes of an existing VM, each with the time at which it takes effect.
+    pub differences: Vec<Difference>,
+    /// Doubts about the first-boot data, for people.
+    pub warnings: Vec<String>,
+    /// The definition afterwards, with the values that the node has filled in.
+    pub definition: VmDefinition,
+    /// Revision of that definition.
+    pub revision: Revision,
+    /// The VM afterwards; `null` for a dry run.
+    pub vm: Option<VmView>,
+}
+
+impl DefinedView {
+    /// Creates a result without warnings and without the state of the VM.
+    pub fn new(is_new: bool, differences: Vec<Difference>, definition: VmDefinition) -> Self {
+        let effect = match differences[..] {
+            _ if is_new => Effect::Created,
+            [] => Effect::Unchanged,
+            _ => Effect::Changed,
+        };
+        Self { effect, differences, warnings: Vec::new(), revision: definition.revision(), definition, vm: None }
+    }
+}
+
+/// Condition on the labels of a VM: `KEY=VALUE`, or `KEY` for any value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LabelFilter {
+    key: String,
+    value: Option<String>,
+}
+
+impl LabelFilter {
+    /// Returns true if the labels meet all filters.
+    pub fn all_match(filters: &[Self], labels: &BTreeMap<String, String>) -> bool {
+        let matches = |filter: &Self| {
+            labels.get(&filter.key).is_some_and(|value| filter.value.as_ref().is_none_or(|wanted| wanted == value))
+        };
+        filters.iter().all(matches)
+    }
+}
+
+impl FromStr for LabelFilter {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (key, value) = text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value.to_owned())));
+        if key.is_empty() {
+            return Err("expected KEY=VALUE or KEY, such as team=shop".to_owned());
+        }
+        Ok(Self { key: key.to_owned(), value })
+    }
+}
+
+impl fmt::Display for LabelFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.key)?;
+        self.value.iter().try_for_each(|value| write!(f, "={value}"))
+    }
+}

@@ -1,0 +1,295 @@
+//! Creates VMs and replaces their definitions. Dry runs and apply use the same plan.
+
+use crate::definition::{Record, check};
+use crate::limits::{self, VMS_MAX, check_limit};
+use crate::{
+    Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, FeatureLevel, GuestSize, Image, ImageId,
+    Mebibytes, Outcome, Rejection, Resize, Revision, State, UnixMs, Vm, VmDefinition, VmId,
+};
+
+/// Result that a [`DefineVm`] would have.
+#[derive(Debug, Clone)]
+pub struct DefinitionPlan {
+    record: Record,
+    differences: Vec<Difference>,
+}
+
+impl DefinitionPlan {
+    /// Returns the definition that the VM would have.
+    pub fn definition(&self) -> &VmDefinition {
+        &self.record.definition
+    }
+
+    /// Returns the VM as it would be.
+    pub fn vm(&self) -> &Vm {
+        &self.record.vm
+    }
+
+    /// Returns the changes of an existing VM. A new VM has none.
+    pub fn differences(&self) -> &[Difference] {
+        &self.differences
+    }
+}
+
+impl Vm {
+    /// Returns true unless it is certain that no guest of the VM runs, or is being launched.
+    fn may_have_guest(&self) -> bool {
+        self.has_been_started() && !self.is_run_over()
+    }
+
+    /// Returns true if a guest may have written to the VM's present disk.
+    pub(super) fn has_been_started(&self) -> bool {
+        self.placement.is_some() && self.desired.run > 0
+    }
+}
+
+impl State {
+    /// Returns the result that a command would have on this state.
+    ///
+    /// # Errors
+    /// The reason why apply would reject the command.
+    pub fn plan_definition(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
+        if !command.is_new {
+            return self.plan_change(command);
+        }
+        let (image, definition, files) = self.completed(command, None)?;
+        let record = self.new_record(command.id, definition, image.id, files)?;
+        Ok(DefinitionPlan { record, differences: Vec::new() })
+    }
+
+    /// Returns the change that carries out a command. Below feature level 3, a VM that release 0.1.0 can describe is
+    /// created by the command of that release.
+    ///
+    /// # Errors
+    /// Below feature level 3, when the definition of a new VM cannot be completed from its image.
+    pub fn change_for(&self, command: DefineVm) -> Result<Change, Rejection> {
+        if self.level < FeatureLevel::THIRD && command.is_new {
+            let (image, definition, files) = self.completed(&command, None)?;
+            let record = Record::new(command.id, definition, image.id, files, UnixMs(0));
+            if let Some(spec) = Self::whole_spec(&record) {
+                let (id, name, start) = (command.id, record.vm.name.clone(), command.start);
+                return Ok(Change::CreateVm { id, name, spec: spec.clone(), start });
+            }
+        }
+        Ok(Change::DefineVm(Box::new(command)))
+    }
+
+    pub(super) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
+        let DefinitionPlan { record, differences } = self.plan_definition(command)?;
+        if command.is_new {
+            return self.add_vm(record, command.start, at);
+        }
+        self.store(record);
+        Ok(Answer::Redefined { id: command.id, differences })
+    }
+
+    /// Returns the differences that a command asks for, whether or not they are possible.
+    pub(super) fn requested_differences(&self, command: &DefineVm) -> Vec<Difference> {
+        let Some(vm) = self.vms.get(&command.id) else { return Vec::new() };
+        let completed = self.completed(command, Some(vm)).map(|(_, definition, _)| definition);
+        self.definition(vm).differences(completed.as_ref().unwrap_or(&command.definition))
+    }
+
+    pub(super) fn add_vm(&mut self, mut record: Record, start: bool, at: UnixMs) -> Outcome {
+        record.vm.created_at = at;
+        if start {
+            record.vm.begin_run();
+        }
+        self.replace_vm(record)
+    }
+
+    pub(super) fn replace_vm(&mut self, record: Record) -> Outcome {
+        let answer = Answer::Vm { id: record.vm.id, run: record.vm.desired.run };
+        self.store(record);
+        Ok(answer)
+    }
+
+    /// Checks the complete definition of a new VM.
+    pub(super) fn new_record(
+        &self,
+        id: VmId,
+        definition: VmDefinition,
+        image: ImageId,
+        files: Vec<ConfigFile>,
+    ) -> Result<Record, Rejection> {
+        check::definition(&definition, &files, self.images.get(&image).ok_or(Rejection::UnknownImage)?)?;
+        self.check_pin(&definition)?;
+        if self.vms.contains_key(&id) {
+            return limits::invalid(format!("a vm with the id {id} exists already"));
+        }
+        if self.vm_named(&definition.name).is_some() {
+            return Err(Rejection::VmNameTaken(definition.name));
+        }
+        check_limit(self.vms.len(), VMS_MAX, "vms")?;
+        Ok(Record::new(id, definition, image, files, UnixMs(0)))
+    }
+
+    /// Checks the complete definition of an existing VM, and reserves what its guests may need.
+    pub(super) fn changed_record(
+        &self,
+        before: &Vm,
+        definition: VmDefinition,
+        files: Vec<ConfigFile>,
+    ) -> Result<Record, Rejection> {
+        check::definition(&definition, &files, self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?)?;
+        let mut record = Record::replacing(before, definition, files);
+
+        let (to, reserved) = (record.definition.size(), before.reserved_size());
+        if before.may_have_guest() && (to != self.wanted_size(before) || self.pending_resize(before).is_some()) {
+            // A guest of an earlier run may still be shutting down, so the reservation does not shrink yet.
+            let (vcpus, memory_mib) = (to.vcpus.max(reserved.vcpus), to.memory_mib.max(reserved.memory_mib));
+            record.vm.reserve(GuestSize { vcpus, memory_mib });
+            let last_run = before.desired.run;
+            record.resize = Some(Resize { last_run, from: self.size_in_run(before, last_run), to });
+        }
+
+        if let Some(node) = before.placement.and_then(|placement| self.nodes.get(&placement.node)) {
+            let refusal = self.can_grow(node, before, &record);
+            refusal.map_err(|reason| Rejection::DoesNotFit { node: node.id, reason: reason.to_string() })?;
+        }
+        Ok(record)
+    }
+
+    fn plan_change(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
+        let before = self.vms.get(&command.id).ok_or(Rejection::UnknownVm)?;
+        if before.desired.deleting {
+            return Err(Rejection::VmDeleting(before.name.clone()));
+        }
+        let old = self.definition(before);
+        check_revision(&old, command.revision)?;
+
+        let (_, new, files) = self.completed(command, Some(before))?;
+        let mut differences = old.differences(&new);
+        for difference in &mut differences {
+            self.refine(difference, before, &new)?;
+        }
+        if differences.is_empty() {
+            // Another order of ports or keys leaves the revision as it is.
+            let record =
+                Record { vm: before.clone(), definition: old.into_owned(), resize: self.pending_resize(before) };
+            return Ok(DefinitionPlan { record, differences });
+        }
+
+        if new.name != before.name && self.vm_named(&new.name).is_some() {
+            return Err(Rejection::VmNameTaken(new.name));
+        }
+        // The node of an unchanged pin may have been removed.
+        if new.placement.node != old.placement.node {
+            self.check_pin(&new)?;
+        }
+        Ok(DefinitionPlan { record: self.changed_record(before, new, files)?, differences })
+    }
+
+    /// Adapts a difference to the state of its VM. Rejects one that can never take effect.
+    fn refine(&self, difference: &mut Difference, vm: &Vm, new: &VmDefinition) -> Result<(), Rejection> {
+        let Difference { property, from, to, .. } = &*difference;
+        let (applies, note) = match difference.applies {
+            Applies::Never if property != "image" && !vm.has_been_started() => (Applies::NextStart, None),
+            Applies::Never if property == "disks" => {
+                return Err(Rejection::Impossible(format!(
+                    "the disk of VM {} has {from}, and cannot shrink to {to}: keep its size",
+                    vm.name
+                )));
+            }
+            Applies::Never => {
+                return Err(Rejection::Impossible(format!(
+                    "`{property}` of VM {} cannot change from {from} to {to}: that needs a new VM with a new disk",
+                    vm.name
+                )));
+            }
+            Applies::NextStart if vm.may_have_guest() && self.grows(vm, new, property) => {
+                (Applies::NextStart, Some("a running guest gets it at once if it can".to_owned()))
+            }
+            Applies::FirstBoot if vm.has_been_started() => (
+                Applies::FirstBoot,
+                Some("the guest has had its first boot, which cloud-init does not repeat".to_owned()),
+            ),
+            Applies::NextPlacement => match vm.placement.and_then(|placement| self.nodes.get(&placement.node)) {
+                None => (Applies::Now, None),
+                Some(node) => match self.breaks_rules(node, vm, new) {
+                    None => (Applies::Now, None),
+                    Some(reason) => (
+                        Applies::NextPlacement,
+                        Some(format!("the VM stays on node {} with its disk: {reason}", node.id)),
+                    ),
+                },
+            },
+            applies => (applies, None),
+        };
+        (difference.applies, difference.note) = (applies, note);
+        Ok(())
+    }
+
+    /// Returns true if the property is a size that a running guest may be able to take.
+    fn grows(&self, vm: &Vm, new: &VmDefinition, property: &str) -> bool {
+        let running = self.size_in_run(vm, vm.desired.run);
+        property == "vcpus" && new.vcpus > running.vcpus || property == "memory" && new.memory.0 > running.memory_mib
+    }
+
+    /// Returns the image that a command names, its definition with what follows from the image and the present VM, and
+    /// the content of its files.
+    fn completed(
+        &self,
+        command: &DefineVm,
+        before: Option<&Vm>,
+    ) -> Result<(&Image, VmDefinition, Vec<ConfigFile>), Rejection> {
+        let mut definition = command.definition.clone();
+        let image = match before {
+            Some(vm) => self.images.get(&vm.image()),
+            None => self.image_named(&definition.image),
+        };
+        let image = image.ok_or(Rejection::UnknownImage)?;
+
+        let is_cd = definition.cdrom || self.boot_mode_of_image(image.id).cdrom;
+        let base_mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+        match (definition.disks.first(), before) {
+            (None, Some(vm)) => definition.disks.clone_from(&self.definition(vm).disks),
+            (None, None) if is_cd => {
+                return Err(Rejection::Impossible(format!(
+                    "image {} is a CD: give the size of the disk to install on, as in --disk 20G",
+                    image.name
+                )));
+            }
+            (None, None) => definition.set_disk_size(Mebibytes(base_mib)),
+            (Some(disk), None) if disk.size.0 < base_mib => {
+                return Err(Rejection::Impossible(format!(
+                    "a disk of {} MiB is smaller than that of image {}, {base_mib} MiB",
+                    disk.size.0, image.name
+                )));
+            }
+            (Some(_), _) => {}
+        }
+        normalize(&mut definition, is_cd);
+
+        let known = || command.files.iter().chain(before.map_or(&[][..], Vm::config_files));
+        let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {
+            Some(file) => Ok(file.clone()),
+            None => Err(Rejection::Impossible(format!("the content of {} was not read: try again", source.path))),
+        };
+        limits::at_most("files from documents", definition.first_boot.files.len(), limits::CONFIG_FILES_MAX)?;
+        let files = definition.first_boot.files.iter().map(file).collect::<Result<_, _>>()?;
+        Ok((image, definition, files))
+    }
+
+    fn check_pin(&self, definition: &VmDefinition) -> Result<(), Rejection> {
+        let unknown = definition.placement.node.filter(|node| !self.nodes.contains_key(node));
+        unknown.map_or(Ok(()), |node| Err(Rejection::UnknownNode(node)))
+    }
+}
+
+pub(super) fn check_revision(definition: &VmDefinition, expected: Option<Revision>) -> Result<(), Rejection> {
+    match expected.map(|expected| (expected, definition.revision())) {
+        Some((expected, revision)) if expected != revision => {
+            Err(Rejection::StaleRevision { vm: definition.name.clone(), revision })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes what has no effect: a disk without a size, and the lazy boot of a CD.
+pub(super) fn normalize(definition: &mut VmDefinition, is_cd: bool) {
+    definition.disks.retain(|disk| disk.size.0 > 0);
+    if is_cd {
+        definition.lazy = Some(false);
+    }
+}

@@ -1,0 +1,294 @@
+//! The definition of a VM: all that a user can say about it.
+//!
+//! The same type is the body of a request, the content of a command, a part of the state, and an entry in a file for
+//! `blixard apply`. It grows by optional fields. Writers leave out fields that have their default, so the encoding of a
+//! definition, and with it its revision, is the same in all releases.
+
+pub(crate) mod check;
+mod compare;
+mod record;
+mod released;
+mod size;
+mod text;
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::names::{LINE_PATTERN, TEXT_PATTERN};
+use crate::{
+    BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, NodeId, PublishedPort, RestartPolicy, Revision,
+    Strategy, VmId, VmName, limits,
+};
+pub use compare::{Applies, Difference};
+pub use record::Definitions;
+pub(crate) use record::{Fields, Record, Stored};
+pub use size::Mebibytes;
+
+/// Definition of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VmDefinition {
+    /// Name of the VM, and host name of its guest.
+    pub name: VmName,
+    /// Image that the VM boots from. It cannot change.
+    pub image: ImageName,
+    /// Description in one line.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::DESCRIPTION_CHARS_MAX), regex(pattern = LINE_PATTERN))]
+    pub description: String,
+    /// Labels, for users and their tools.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "limits::labels_schema")]
+    pub labels: BTreeMap<String, String>,
+    /// Number of virtual processors.
+    #[serde(default = "default_vcpus")]
+    #[schemars(range(min = 1, max = limits::NEW_VCPUS_MAX))]
+    pub vcpus: u32,
+    /// Size of the memory.
+    #[serde(default = "default_memory")]
+    pub memory: Mebibytes,
+    /// Disks of the VM; at most one. Without any, a new VM gets the disk of its image, and an existing VM keeps its own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::DISKS_MAX))]
+    pub disks: Vec<DiskDefinition>,
+    /// Network cards of the VM; exactly one.
+    #[serde(default = "default_cards", skip_serializing_if = "are_default_cards")]
+    #[schemars(length(min = 1, max = limits::NETWORK_CARDS_MAX))]
+    pub network_cards: Vec<CardDefinition>,
+    /// Firmware that boots the disk. Without a value, the one that the image needs.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<Firmware>")]
+    pub firmware: Option<Firmware>,
+    /// True to boot the image as a CD, beside a disk that begins empty.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cdrom: bool,
+    /// True for a screen with a tablet as pointer. A VM that boots from a disk or CD always has the screen.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub screen: bool,
+    /// True to boot before the node has the whole image. Without a value, this holds for images of at least 256 MiB.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lazy: Option<bool>,
+    /// Input of cloud-init at the guest's first boot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub first_boot: FirstBoot,
+    /// Rules by which the scheduler chooses a node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub placement: PlacementRules,
+    /// Policy for a guest that ends by itself: `always`, `never`, `on-failure` or `on-failure:LIMIT`.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "String", regex(pattern = text::RESTART_PATTERN))]
+    pub restart: RestartPolicy,
+    /// True to refuse the deletion of the VM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protect: bool,
+}
+
+/// Disk of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DiskDefinition {
+    /// Size of the disk, at least that of the image's disk. A disk cannot shrink.
+    pub size: Mebibytes,
+}
+
+/// Network card of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct CardDefinition {
+    /// Ports of the guest that are published on its host, each as `[ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]`.
+    #[serde(skip_serializing_if = "is_default", with = "text::list")]
+    #[schemars(with = "Vec<String>", length(max = limits::PUBLISH_MAX), inner(regex(pattern = text::PORT_PATTERN)))]
+    pub publish: Vec<PublishedPort>,
+}
+
+/// Input of cloud-init at the first boot of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FirstBoot {
+    /// User data, in any format that cloud-init reads.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::SEED_BYTES_MAX))]
+    pub user_data: Option<String>,
+    /// Public keys that may log in as the image's default user, as lines of `authorized_keys`.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::SSH_KEYS_MAX), inner(regex(pattern = TEXT_PATTERN)))]
+    pub ssh_keys: Vec<String>,
+    /// Files that cloud-init writes, each as `PATH=doc:DOCUMENT/KEY`. A file has the value that the key had when the
+    /// file was added to this list.
+    #[serde(skip_serializing_if = "is_default", with = "text::list")]
+    #[schemars(with = "Vec<String>", length(max = limits::CONFIG_FILES_MAX), inner(regex(pattern = text::FILE_PATTERN)))]
+    pub files: Vec<ConfigSource>,
+    /// False to leave the guest unprepared for `blixard vm ssh`: no login for root, and no guest agent.
+    #[serde(skip_serializing_if = "is_true")]
+    pub login: bool,
+}
+
+/// Rules by which the scheduler chooses the node of a VM. A VM that has a node stays there when they change.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PlacementRules {
+    /// The only node on which the VM may be placed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub node: Option<NodeId>,
+    /// Labels that the node must have.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "limits::labels_schema")]
+    pub require: BTreeMap<String, String>,
+    /// Anti-affinity group. VMs of one group are placed on different nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::WORD_CHARS_MAX), regex(pattern = TEXT_PATTERN))]
+    pub anti_affinity: Option<String>,
+    /// Choice among the nodes that fit.
+    #[serde(skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "Strategy")]
+    pub strategy: Strategy,
+}
+
+/// Content of the command that creates a VM or replaces its definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DefineVm {
+    /// The VM.
+    pub id: VmId,
+    /// True to create the VM, false to change it.
+    pub is_new: bool,
+    /// Revision that the VM must have.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: Option<Revision>,
+    /// The definition, as the user gave it.
+    pub definition: VmDefinition,
+    /// Content of the first-boot files that the VM does not have yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub files: Vec<ConfigFile>,
+    /// True to start a new VM at once.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub start: bool,
+}
+
+impl VmDefinition {
+    /// Creates a definition with the default of every other property.
+    pub fn new(name: VmName, image: ImageName) -> Self {
+        Self {
+            name,
+            image,
+            description: String::new(),
+            labels: BTreeMap::new(),
+            vcpus: default_vcpus(),
+            memory: default_memory(),
+            disks: Vec::new(),
+            network_cards: default_cards(),
+            firmware: None,
+            cdrom: false,
+            screen: false,
+            lazy: None,
+            first_boot: FirstBoot::default(),
+            placement: PlacementRules::default(),
+            restart: RestartPolicy::default(),
+            protect: false,
+        }
+    }
+
+    /// Returns the hash of the definition. It changes with every change of the definition, and with nothing else.
+    pub fn revision(&self) -> Revision {
+        let json = serde_json::to_vec(self).expect("plain data always encodes into memory");
+        let mut revision = Revision([0; 16]);
+        blake3::Hasher::new().update(&json).finalize_xof().fill(&mut revision.0);
+        revision
+    }
+
+    /// Returns the processors and the memory.
+    pub fn size(&self) -> GuestSize {
+        GuestSize { vcpus: self.vcpus, memory_mib: self.memory.0 }
+    }
+
+    /// Returns the size of all disks together, in MiB.
+    pub fn disk_mib(&self) -> u64 {
+        self.disks.iter().fold(0, |sum, disk| sum.saturating_add(disk.size.0))
+    }
+
+    /// Sets the size of the first disk. Adds that disk if there is none.
+    pub fn set_disk_size(&mut self, size: Mebibytes) {
+        match self.disks.first_mut() {
+            Some(disk) => disk.size = size,
+            None => self.disks.push(DiskDefinition { size }),
+        }
+    }
+
+    /// Returns the published ports of all network cards.
+    pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
+        self.network_cards.iter().flat_map(|card| &card.publish)
+    }
+
+    /// Publishes ports of the first network card. Each replaces those that it collides with.
+    pub fn publish(&mut self, ports: &[PublishedPort]) {
+        for card in &mut self.network_cards {
+            card.publish.retain(|own| !ports.iter().any(|port| port.collides_with(own)));
+        }
+        if let Some(card) = self.network_cards.first_mut() {
+            card.publish.extend(ports);
+        }
+    }
+
+    /// Returns true if the VM boots before its node has the complete image, which has this manifest. Only disks can be
+    /// read in parts.
+    pub fn is_lazy(&self, manifest: &crate::Manifest) -> bool {
+        manifest.disk().is_some() && self.lazy.unwrap_or(manifest.bytes() >= crate::LAZY_BYTES_MIN)
+    }
+}
+
+impl FirstBoot {
+    /// Returns the BLAKE3 hash of the user data.
+    pub fn user_data_hash(&self) -> Option<BlobHash> {
+        self.user_data.as_ref().map(|text| BlobHash(*blake3::hash(text.as_bytes()).as_bytes()))
+    }
+}
+
+impl Default for FirstBoot {
+    fn default() -> Self {
+        Self { user_data: None, ssh_keys: Vec::new(), files: Vec::new(), login: true }
+    }
+}
+
+impl DefineVm {
+    /// Returns the content of a command that creates a VM, and does not start it.
+    pub fn create(id: VmId, definition: VmDefinition) -> Self {
+        Self { id, is_new: true, revision: None, definition, files: Vec::new(), start: false }
+    }
+
+    /// Returns the content of a command that replaces the definition of a VM, whatever its revision.
+    pub fn change(id: VmId, definition: VmDefinition) -> Self {
+        Self { is_new: false, ..Self::create(id, definition) }
+    }
+}
+
+fn default_vcpus() -> u32 {
+    1
+}
+
+fn default_memory() -> Mebibytes {
+    Mebibytes(512)
+}
+
+fn default_cards() -> Vec<CardDefinition> {
+    vec![CardDefinition::default()]
+}
+
+fn are_default_cards(cards: &[CardDefinition]) -> bool {
+    cards == default_cards()
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+fn is_true(value: &bool) -> bool {
+    *value
+}

@@ -1,0 +1,94 @@
+//! Checks a definition against its limits. The texts must stay as they were released, because the state stores them.
+
+use super::{FirstBoot, VmDefinition};
+use crate::limits::{
+    CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
+    NETWORK_CARDS_MAX, PUBLISH_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, WORD_CHARS_MAX, at_most, invalid, labels,
+    text, word,
+};
+use crate::{ConfigFile, Image, ImageKind, PublishedPort};
+
+/// Checks a complete definition, with the content of its files and its image.
+pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image: &Image) -> Checked {
+    if !(1..=VCPUS_MAX).contains(&definition.vcpus) {
+        return invalid(format!("{} vcpus are not possible: choose 1 to {VCPUS_MAX}", definition.vcpus));
+    }
+    let mib = definition.memory.0;
+    if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&mib) {
+        return invalid(format!("{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"));
+    }
+
+    at_most("disks", definition.disks.len(), DISKS_MAX)?;
+    // A disk smaller than the image's disk would cut off the end of the guest's file system.
+    let base_mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+    let mib = definition.disk_mib();
+    if !(base_mib..=DISK_MIB_MAX).contains(&mib) {
+        return invalid(format!("a disk of {mib} MiB is not possible: choose {base_mib} to {DISK_MIB_MAX} MiB"));
+    }
+
+    at_most("network cards", definition.network_cards.len(), NETWORK_CARDS_MAX)?;
+    if definition.network_cards.is_empty() {
+        return invalid("a VM needs a network card: leave out `network_cards` for the default one".into());
+    }
+    publish(&definition.ports().copied().collect::<Vec<_>>())?;
+
+    config_files(files)?;
+    first_boot(&definition.first_boot, files)?;
+    labels(&definition.placement.require)?;
+    if let Some(group) = &definition.placement.anti_affinity {
+        word("the anti-affinity group", group, WORD_CHARS_MAX)?;
+    }
+
+    if (definition.firmware.is_some() || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
+        return invalid(kernel_has_no_firmware(image));
+    }
+    labels(&definition.labels)?;
+    description(&definition.description)
+}
+
+pub(crate) fn kernel_has_no_firmware(image: &Image) -> String {
+    format!("image {} is a kernel, which boots without firmware or CD", image.name)
+}
+
+pub(crate) fn description(text: &str) -> Checked {
+    if text.is_empty() { Ok(()) } else { word("the description", text, DESCRIPTION_CHARS_MAX) }
+}
+
+fn publish(ports: &[PublishedPort]) -> Checked {
+    at_most("published ports", ports.len(), PUBLISH_MAX)?;
+    for (index, port) in ports.iter().enumerate() {
+        if port.host_port == 0 || port.guest_port == 0 {
+            return invalid(format!("{port} is not a published port: ports are 1 to 65535"));
+        }
+        if let Some(other) = ports.iter().take(index).find(|other| other.collides_with(port)) {
+            return invalid(format!("the published ports {other} and {port} cannot both listen on the host"));
+        }
+    }
+    Ok(())
+}
+
+fn config_files(files: &[ConfigFile]) -> Checked {
+    at_most("files from documents", files.len(), CONFIG_FILES_MAX)?;
+    for (index, file) in files.iter().enumerate() {
+        let path = &file.source.path;
+        if files.iter().take(index).any(|other| other.source.path == *path) {
+            return invalid(format!("{path} is named twice among the files from documents"));
+        }
+    }
+    Ok(())
+}
+
+fn first_boot(seed: &FirstBoot, files: &[ConfigFile]) -> Checked {
+    at_most("ssh keys", seed.ssh_keys.len(), SSH_KEYS_MAX)?;
+    for key in &seed.ssh_keys {
+        text("an ssh key", key, SEED_BYTES_MAX)?;
+    }
+    let keys: usize = seed.ssh_keys.iter().map(String::len).sum();
+    let files: usize = files.iter().map(|file| file.content.len()).sum();
+    let bytes = keys.saturating_add(seed.user_data.as_ref().map_or(0, String::len)).saturating_add(files);
+    if bytes > SEED_BYTES_MAX {
+        let given = if files == 0 { "user data and ssh keys" } else { "user data, ssh keys and files from documents" };
+        return invalid(format!("{given} are {bytes} bytes; at most {SEED_BYTES_MAX} are allowed"));
+    }
+    Ok(())
+}

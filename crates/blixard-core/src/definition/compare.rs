@@ -1,0 +1,175 @@
+//! Compares two definitions, and says when each difference takes effect.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::text::Text;
+use super::{CardDefinition, DiskDefinition, FirstBoot, PlacementRules, VmDefinition};
+use crate::BlobHash;
+
+/// Time at which a change of a property takes effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Applies {
+    /// At once.
+    Now,
+    /// At the next start of the guest.
+    NextStart,
+    /// Only at the first boot of the guest.
+    FirstBoot,
+    /// Only when the scheduler places the VM.
+    NextPlacement,
+    /// Never: the change needs a new VM.
+    Never,
+    /// A time that only a newer release knows.
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for Applies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Now => "now",
+            Self::NextStart => "at the next start",
+            Self::FirstBoot => "at a first boot only",
+            Self::NextPlacement => "at the next placement",
+            Self::Never => "never",
+            Self::Unknown => "later",
+        })
+    }
+}
+
+/// Property in which two definitions differ.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Difference {
+    /// Path of the property in the definition, such as `memory` or `placement.node`.
+    pub property: String,
+    /// Old value, for people. User data appears as its length and hash.
+    pub from: String,
+    /// New value, in the same form.
+    pub to: String,
+    /// Time at which the change takes effect.
+    pub applies: Applies,
+    /// Consequence of the change for this VM that the user may not expect.
+    pub note: Option<String>,
+}
+
+/// Property of a definition, in a form in which equal meanings are equal.
+struct Property {
+    path: &'static str,
+    applies: Applies,
+    items: Vec<String>,
+    /// Text for people, in place of the items.
+    summary: Option<String>,
+}
+
+impl Property {
+    fn new(path: &'static str, applies: Applies, items: impl IntoIterator<Item = impl ToString>) -> Self {
+        Self { path, applies, items: items.into_iter().map(|item| item.to_string()).collect(), summary: None }
+    }
+
+    /// Shows a count and a hash in place of a value that is long or secret.
+    fn summarized(self, count: usize, unit: &str) -> Self {
+        let hash = BlobHash(*blake3::hash(self.items.join("\n").as_bytes()).as_bytes());
+        let plural = if count == 1 { "" } else { "s" };
+        Self { summary: Some(format!("{count} {unit}{plural} ({})", hash.short())), ..self }
+    }
+
+    fn text(self) -> String {
+        match self.summary {
+            _ if self.items.is_empty() => "none".to_owned(),
+            Some(summary) => summary,
+            None => self.items.join(", "),
+        }
+    }
+}
+
+impl VmDefinition {
+    /// Returns the properties in which `new` differs from this definition, with the time at which each change takes
+    /// effect for a VM that has been started. The order of ports, keys and files makes no difference.
+    pub fn differences(&self, new: &Self) -> Vec<Difference> {
+        let shrinks = self.disks.len() > new.disks.len()
+            || self.disks.iter().zip(&new.disks).any(|(old, new)| new.size < old.size);
+
+        let pairs = self.properties().into_iter().zip(new.properties());
+        let difference = |(old, new): (Property, Property)| Difference {
+            property: old.path.to_owned(),
+            applies: if old.path == "disks" && shrinks { Applies::Never } else { old.applies },
+            from: old.text(),
+            to: new.text(),
+            note: None,
+        };
+        pairs.filter(|(old, new)| old.items != new.items).map(difference).collect()
+    }
+
+    fn properties(&self) -> Vec<Property> {
+        use Applies::{Never, NextPlacement, NextStart, Now};
+
+        // These patterns have no `..`, so that a new field cannot be left out.
+        let Self {
+            name,
+            image,
+            description,
+            labels,
+            vcpus,
+            memory,
+            disks,
+            network_cards,
+            firmware,
+            cdrom,
+            screen,
+            lazy,
+            first_boot: FirstBoot { user_data, ssh_keys, files, login },
+            placement: PlacementRules { node, require, anti_affinity, strategy },
+            restart,
+            protect,
+        } = self;
+        let disks = disks.iter().map(|DiskDefinition { size }| size);
+        let cards = network_cards.iter().map(|CardDefinition { publish }| match sorted(publish) {
+            ports if ports.is_empty() => "no ports".to_owned(),
+            ports => ports.join(" "),
+        });
+
+        vec![
+            Property::new("name", Now, [name]),
+            Property::new("image", Never, [image]),
+            Property::new("description", Now, Some(description).filter(|text| !text.is_empty())),
+            Property::new("labels", Now, pairs(labels)),
+            Property::new("vcpus", NextStart, [vcpus]),
+            Property::new("memory", NextStart, [memory]),
+            Property::new("disks", Now, disks),
+            Property::new("network_cards", Now, cards),
+            Property::new("firmware", NextStart, firmware),
+            Property::new("cdrom", Never, [cdrom]),
+            Property::new("screen", NextStart, [screen]),
+            Property::new("lazy", NextStart, lazy),
+            Property::new("first_boot.user_data", Applies::FirstBoot, user_data)
+                .summarized(user_data.as_ref().map_or(0, String::len), "byte"),
+            Property::new("first_boot.ssh_keys", Applies::FirstBoot, sorted(ssh_keys))
+                .summarized(ssh_keys.len(), "key"),
+            Property::new("first_boot.files", Applies::FirstBoot, sorted(files)),
+            Property::new("first_boot.login", Never, [login]),
+            Property::new("placement.node", NextPlacement, node),
+            Property::new("placement.require", NextPlacement, pairs(require)),
+            Property::new("placement.anti_affinity", NextPlacement, anti_affinity),
+            Property::new("placement.strategy", NextPlacement, [strategy.text()]),
+            Property::new("restart", Now, [restart]),
+            Property::new("protect", Now, [protect]),
+        ]
+    }
+}
+
+fn pairs(labels: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
+    labels.iter().map(|(key, value)| format!("{key}={value}"))
+}
+
+fn sorted(items: &[impl ToString]) -> Vec<String> {
+    let mut texts: Vec<String> = items.iter().map(ToString::to_string).collect();
+    texts.sort();
+    texts
+}

@@ -1,0 +1,138 @@
+//! Keeps the definitions of VMs in the state.
+//!
+//! Snapshots store each VM in the released forms, which cannot grow. The section `definitions` adds the fields in which
+//! a definition differs from what those forms describe. So a new property is stored without a change here. In memory,
+//! each VM has its whole definition.
+#![allow(deprecated, reason = "this module keeps the deprecated fields of the state up to date")]
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::definition::{Fields, Record, Stored};
+use crate::{Resize, State, Vm, VmDefinition, VmId, VmOptions, VmSpec};
+
+impl State {
+    /// Returns the definition of a VM.
+    pub fn definition(&self, vm: &Vm) -> Cow<'_, VmDefinition> {
+        match self.definitions.0.get(&vm.id) {
+            Some(stored) => Cow::Borrowed(&stored.definition),
+            // The field `vms` is public, so a program may have added a VM without a command.
+            None => Cow::Owned(self.released_definition(vm)),
+        }
+    }
+
+    /// Returns the change of size that waits for the VM's next run.
+    pub fn pending_resize(&self, vm: &Vm) -> Option<Resize> {
+        self.vm_options.get(&vm.id)?.resize
+    }
+
+    /// Returns the options of a vm.
+    #[deprecated(since = "0.3.0", note = "use `State::definition`")]
+    pub fn options_of(&self, vm: &Vm) -> VmOptions {
+        self.vm_options.get(&vm.id).cloned().unwrap_or_default()
+    }
+
+    /// Returns the spec of a definition, if it describes all of the definition.
+    pub(crate) fn whole_spec(record: &Record) -> Option<&VmSpec> {
+        let Record { vm, definition, .. } = record;
+        (VmDefinition::from_released(&vm.name, &vm.spec, &VmOptions::default()) == *definition).then_some(&vm.spec)
+    }
+
+    /// Adds or replaces a VM.
+    pub(crate) fn store(&mut self, record: Record) {
+        let Record { vm, definition, resize } = record;
+        self.set_options(vm.id, definition.to_options(resize));
+        let additions = additions(&self.released_definition(&vm), &definition);
+        self.definitions.0.insert(vm.id, Stored { definition, additions });
+        self.vms.insert(vm.id, vm);
+    }
+
+    /// Ends the pending change of a VM's size: the VM then reserves only its new size.
+    pub(crate) fn end_resize(&mut self, id: VmId) {
+        let Some((vm, mut options)) = self.vms.get_mut(&id).zip(self.vm_options.get(&id).cloned()) else { return };
+        if let Some(resize) = options.resize.take() {
+            vm.reserve(resize.to);
+            self.set_options(id, options);
+        }
+    }
+
+    pub(crate) fn forget_definition(&mut self, id: VmId) {
+        self.definitions.0.remove(&id);
+        self.vm_options.remove(&id);
+    }
+
+    /// Returns what a snapshot has to store in addition to the released forms.
+    pub(crate) fn definition_additions(&self) -> BTreeMap<VmId, Fields> {
+        let with_additions = self.definitions.0.iter().filter(|(_, stored)| !stored.additions.is_empty());
+        with_additions.map(|(id, stored)| (*id, stored.additions.clone())).collect()
+    }
+
+    /// Builds the definitions of the VMs that have additions in a snapshot.
+    ///
+    /// # Errors
+    /// When an addition belongs to no VM, or this release does not know one of its fields.
+    pub(crate) fn restore_additions(&mut self, all: BTreeMap<VmId, Fields>) -> Result<(), String> {
+        for (id, additions) in all {
+            let vm = self.vms.get(&id).ok_or_else(|| format!("a definition of the unknown VM {id}"))?;
+            let mut merged = fields(&self.released_definition(vm));
+            merged.extend(additions.clone());
+            merged.retain(|_, value| !value.is_null());
+
+            let definition = serde_json::from_value(Value::Object(merged)).map_err(|error| error.to_string())?;
+            self.definitions.0.insert(id, Stored { definition, additions });
+        }
+        Ok(())
+    }
+
+    /// Builds the definitions of all other VMs of a snapshot.
+    pub(crate) fn restore_definitions(&mut self) {
+        let missing = self.vms.values().filter(|vm| !self.definitions.0.contains_key(&vm.id));
+        let stored = |vm: &Vm| (vm.id, Stored { definition: self.released_definition(vm), additions: Fields::new() });
+        let restored: Vec<_> = missing.map(stored).collect();
+        self.definitions.0.extend(restored);
+    }
+
+    /// Checks that definitions and released forms belong to VMs, and agree.
+    pub(crate) fn check_definitions(&self) -> Result<(), String> {
+        if let Some(id) = self.definitions.0.keys().chain(self.vm_options.keys()).find(|id| !self.vms.contains_key(id))
+        {
+            return Err(format!("there is a definition of the unknown VM {id}"));
+        }
+        let differs = |vm: &&Vm| {
+            let stored = self.definitions.0.get(&vm.id);
+            stored
+                .is_some_and(|stored| additions(&self.released_definition(vm), &stored.definition) != stored.additions)
+        };
+        self.vms.values().find(differs).map_or(Ok(()), |vm| Err(format!("VM {} has two definitions", vm.name)))
+    }
+
+    fn released_definition(&self, vm: &Vm) -> VmDefinition {
+        VmDefinition::from_released(&vm.name, &vm.spec, self.vm_options.get(&vm.id).unwrap_or(&VmOptions::default()))
+    }
+
+    fn set_options(&mut self, id: VmId, options: VmOptions) {
+        match options == VmOptions::default() {
+            true => self.vm_options.remove(&id),
+            false => self.vm_options.insert(id, options),
+        };
+    }
+}
+
+/// Returns the fields that turn `released` into `whole`.
+fn additions(released: &VmDefinition, whole: &VmDefinition) -> Fields {
+    if released == whole {
+        return Fields::new();
+    }
+    let (released, whole) = (fields(released), fields(whole));
+    let differing = released.keys().chain(whole.keys()).filter(|name| released.get(*name) != whole.get(*name));
+    differing.map(|name| (name.clone(), whole.get(name).cloned().unwrap_or_default())).collect()
+}
+
+fn fields(definition: &VmDefinition) -> Fields {
+    match serde_json::to_value(definition) {
+        Ok(Value::Object(fields)) => fields,
+        _ => unreachable!("a struct of plain data always encodes as an object"),
+    }
+}

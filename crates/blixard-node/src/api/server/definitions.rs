@@ -1,0 +1,229 @@
+//! Requests about the definitions of VMs. One request creates or changes a VM with one command.
+
+use std::borrow::Cow;
+
+use axum::extract::State;
+use blixard_core::{
+    Answer, Change, ClientRole, DefineVm, DefinitionPlan, FirstBoot, Rejection, Vm, VmDefinition, VmId, VmName,
+};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Deserialize;
+
+use super::outage::Source;
+use super::vms::{VmFreshness, deleted, look_up, no_such};
+use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
+use crate::agent;
+use blixard_api::{
+    DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, LabelFilter, PutDefinition, first_boot,
+};
+
+/// Filters of a list. The parameter `label` may be repeated.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "Vec<(String, String)>")]
+pub(super) struct Labels(Vec<LabelFilter>);
+
+impl Labels {
+    pub(super) fn select(&self, state: &blixard_core::State, vm: &Vm) -> bool {
+        self.0.is_empty() || LabelFilter::all_match(&self.0, &state.definition(vm).labels)
+    }
+}
+
+impl TryFrom<Vec<(String, String)>> for Labels {
+    type Error = String;
+
+    fn try_from(parameters: Vec<(String, String)>) -> Result<Self, String> {
+        let labels = parameters.iter().filter(|(name, _)| name == "label");
+        labels.map(|(_, filter)| filter.parse()).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl JsonSchema for Labels {
+    fn schema_name() -> Cow<'static, str> {
+        "Labels".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "properties": { "label": {
+            "description": "Only VMs with all these labels, each as `KEY=VALUE`, or as `KEY` for any value.",
+            "type": "array", "items": { "type": "string", "pattern": "^[^=]" },
+        } } })
+    }
+}
+
+pub(super) async fn list(
+    State(server): State<Server>,
+    context: RequestContext,
+    Query(freshness): Query<VmFreshness>,
+    Query(labels): Query<Labels>,
+) -> Result<(Source, Json<Vec<DefinitionView>>), Fault> {
+    let source = freshness.wait(&server).await?;
+    let mut views: Vec<DefinitionView> = server.inner.raft.read(|state| {
+        state.vms.values().filter(|vm| labels.select(state, vm)).map(|vm| view(state, vm, context)).collect()
+    });
+    views.sort_by(|a, b| a.definition.name.cmp(&b.definition.name));
+    Ok((source, Json(views)))
+}
+
+pub(super) async fn show(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+    Query(freshness): Query<VmFreshness>,
+) -> Result<(Source, Json<DefinitionView>), Fault> {
+    let source = freshness.wait(&server).await?;
+    let id = look_up(&server, &name, source)?.id;
+    let found = server.inner.raft.read(|state| Some(view(state, state.vms.get(&id)?, context)));
+    Ok((source, Json(found.ok_or_else(deleted)?)))
+}
+
+/// Returns a definition as the caller may see it. User data often holds passwords.
+fn view(state: &blixard_core::State, vm: &Vm, context: RequestContext) -> DefinitionView {
+    let mut view = DefinitionView::new(vm.id, state.definition(vm).into_owned());
+    view.deleting = vm.desired.deleting;
+    if state.client_may(context.caller.0, ClientRole::Operator).is_err() {
+        view.definition.first_boot.user_data = None;
+    }
+    view
+}
+
+pub(super) async fn put(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<PutDefinition>,
+) -> Result<Json<DefinedView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return written(&server, answer?).map(Json);
+    }
+
+    let present = server.inner.raft.read(|state| {
+        state.vm_named(&name).map(|vm| (vm.id, state.definition(vm).first_boot.clone())).filter(|_| !request.only_new)
+    });
+    check_conditions(&name, &request, present.as_ref().map(|(id, _)| *id))?;
+    let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
+    let warning = first_boot::check(&request.definition.first_boot, &old, !request.unchecked_user_data);
+    let warning = warning.map_err(Fault::bad_request)?;
+
+    let mut command = server.define_command(id, request.definition, &old).await?;
+    (command.revision, command.start) = (request.revision, request.start && id.is_none());
+    let planned = server
+        .check_definition(&command)?
+        .map(|plan| DefinedView::new(command.is_new, plan.differences().to_vec(), plan.definition().clone()));
+    let id = command.id;
+    let change = server.inner.raft.read(|state| state.change_for(command))?;
+
+    let mut defined = match planned {
+        Ok(mut planned) if planned.effect == Effect::Unchanged => {
+            planned.vm = server.written_vm(id).filter(|_| !request.dry_run);
+            planned
+        }
+        planned if request.dry_run => {
+            server.inner.raft.read(|state| state.check_level(&change))?;
+            planned?
+        }
+        // Apply repeats a rejection, and records it in the audit trail.
+        _ => written(&server, server.change(context, change).await?)?,
+    };
+    defined.warnings.extend(warning.map(str::to_owned));
+    Ok(Json(defined))
+}
+
+/// Checks that a request fits the VM that has the name of its path, if there is one.
+fn check_conditions(name: &VmName, request: &PutDefinition, present: Option<VmId>) -> Result<(), Fault> {
+    let expects_vm = request.id.is_some() || request.revision.is_some();
+    match present {
+        _ if expects_vm && request.only_new => Err(Fault::bad_request("`only_new` excludes `id` and `revision`")),
+        Some(id) => check_id(name, id, request.id),
+        None if expects_vm => Err(no_such(name)),
+        None if request.definition.name != *name => Err(Fault::bad_request(format!(
+            "the path names {name} and the definition {}: only an existing VM can be renamed",
+            request.definition.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn check_id(name: &VmName, id: VmId, expected: Option<VmId>) -> Result<(), Fault> {
+    if expected.is_none_or(|expected| expected == id) {
+        return Ok(());
+    }
+    Err(Fault::new(FaultKind::Conflict, format!("another VM has the name {name} now, with the id {id}: read it again")))
+}
+
+/// Returns the result of a command that was applied.
+fn written(server: &Server, answer: Answer) -> Result<DefinedView, Fault> {
+    let (id, is_new, differences) = match answer {
+        Answer::Vm { id, .. } => (id, true, Vec::new()),
+        Answer::Redefined { id, differences } => (id, false, differences),
+        _ => return Err(Fault::wrong_answer()),
+    };
+    let definition = server.inner.raft.read(|state| Some(state.definition(state.vms.get(&id)?).into_owned()));
+    let mut view = DefinedView::new(is_new, differences, definition.ok_or_else(deleted)?);
+    view.vm = Some(server.written_vm(id).ok_or_else(deleted)?);
+    Ok(view)
+}
+
+pub(super) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+    Query(conditions): Query<DeleteDefinition>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context).filter(|_| !conditions.dry_run) {
+        return answer.map(|_| Json(()));
+    }
+
+    let id = look_up(&server, &name, Source::AsRequested)?.id;
+    check_id(&name, id, conditions.id)?;
+    let change = conditions.revision.map_or(Change::DeleteVm(id), |revision| Change::DeleteVmAt { id, revision });
+    if conditions.dry_run {
+        server
+            .inner
+            .raft
+            .read(|state| state.check_level(&change).and(state.check_deletion(id, conditions.revision)))?;
+    } else {
+        server.change(context, change).await?;
+    }
+    Ok(Json(()))
+}
+
+impl Server {
+    /// Returns the command for the definition of a VM, or of a new one. Reads the files that `old` does not have.
+    pub(super) async fn define_command(
+        &self,
+        id: Option<VmId>,
+        definition: VmDefinition,
+        old: &FirstBoot,
+    ) -> Result<DefineVm, Fault> {
+        if id.is_none() && self.inner.raft.read(|state| state.image_named(&definition.image).is_none()) {
+            return Err(Fault::not_found(format!("there is no image named {}", definition.image)));
+        }
+        let added = definition.first_boot.files.iter().filter(|source| !old.files.contains(source));
+        let files = self.config_files(added.cloned().collect()).await?;
+
+        let mut command = match id {
+            Some(id) => DefineVm::change(id, definition),
+            None => {
+                let mut id = VmId([0; 16]);
+                getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+                DefineVm::create(id, definition)
+            }
+        };
+        command.files = files;
+        Ok(command)
+    }
+
+    /// Plans a command. The outer error is for a VM that no driver would launch, which apply cannot know.
+    pub(super) fn check_definition(&self, command: &DefineVm) -> Result<Result<DefinitionPlan, Rejection>, Fault> {
+        self.inner.raft.read(|state| {
+            let plan = state.plan_definition(command);
+            if let Ok(plan) = &plan
+                && let Some(image) = state.images.get(&plan.vm().image())
+            {
+                agent::check_launch(plan.vm(), plan.definition(), &image.manifest).map_err(Fault::bad_request)?;
+            }
+            Ok(plan)
+        })
+    }
+}

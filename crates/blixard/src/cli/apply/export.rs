@@ -1,0 +1,56 @@
+//! `blixard export`: prints the definitions of VMs as a file for `blixard apply`.
+
+use std::collections::BTreeSet;
+
+use anyhow::bail;
+use blixard_api::{Client, DefinitionView};
+use blixard_core::VmName;
+use clap::Args;
+
+use super::super::connect::NodeAddress;
+use super::super::output;
+use super::super::vm::Labels;
+use super::PROJECT_LABEL;
+use super::file::{self, ImageEntry, Plain};
+use crate::failure::{Exit, Failure};
+
+/// Arguments of `blixard export`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Export {
+    /// The names of the VMs. Default: all.
+    #[arg(value_name = "NAME", conflicts_with = "filters")]
+    names: Vec<VmName>,
+    #[command(flatten)]
+    labels: Labels,
+}
+
+pub(in crate::cli) async fn run(node: NodeAddress, export: Export) -> anyhow::Result<()> {
+    let (views, images) = node.ask(async |client| Ok((export.select(client).await?, client.images().await?))).await?;
+    if let Some(view) = views.iter().find(|view| view.lacks_user_data()) {
+        let reason = format!("VM {} has user data, which the role viewer may not read", view.definition.name);
+        bail!(Failure::new(Exit::Refused, reason).next_step("export as an operator, or select other VMs"));
+    }
+
+    let mut vms: Vec<_> = views.into_iter().filter(|view| !view.deleting).map(|view| view.definition).collect();
+    // The label says which file has made a VM, and this is another file.
+    vms.iter_mut().for_each(|vm| drop(vm.labels.remove(PROJECT_LABEL)));
+
+    let used: BTreeSet<_> = vms.iter().map(|vm| &vm.image).collect();
+    let images = images.into_iter().filter(|image| used.contains(&image.name));
+    let images = images.map(|image| ImageEntry { name: image.name, id: Some(image.id), from: None, checksum: None });
+    let content = Plain { project: None, images: Some(images.collect()), vms };
+    output::print(file::encode(&content)?.as_bytes())
+}
+
+impl Export {
+    async fn select(&self, client: &Client) -> anyhow::Result<Vec<DefinitionView>> {
+        if self.names.is_empty() {
+            return Ok(client.definitions(&self.labels.filters).await?);
+        }
+        let mut views = Vec::new();
+        for name in self.names.iter().collect::<BTreeSet<_>>() {
+            views.push(client.definition(name).await?);
+        }
+        Ok(views)
+    }
+}

@@ -1,0 +1,306 @@
+//! The file that `blixard apply` reads and `blixard export` writes.
+//!
+//! Errors name line and column, and never show the lines around them, because user data may hold passwords.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
+use blixard_core::{ImageId, ImageName, VmDefinition};
+use blixard_node::decode_text;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_saphyr::{Location, Spanned};
+
+use super::super::{files, output};
+use crate::failure::Failure;
+
+/// Largest file: more than 100,000 VMs without user data.
+const FILE_BYTES_MAX: usize = 32 << 20;
+/// Most values in a file, and most that its aliases may add.
+const VALUES_MAX: usize = 4_000_000;
+/// Spaces in place of a tab at the start of a line. They are as wide as the `- ` of a list.
+const TAB: &str = "  ";
+
+/// VMs of a cluster, and the images that they need.
+#[derive(Debug, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Blixard cluster file")]
+pub(super) struct Content<Image, Vm> {
+    /// Name that marks the VMs which this file creates, for `--prune`. Without a value, the absolute path of the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = LABEL_VALUE_CHARS_MAX), regex(pattern = TEXT_PATTERN))]
+    pub(super) project: Option<String>,
+    /// Images that the cluster must have. Others that it has need not be listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) images: Option<Vec<Image>>,
+    /// Definitions of the VMs.
+    pub(super) vms: Vec<Vm>,
+}
+
+/// Image that the cluster must have.
+#[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ImageEntry {
+    /// Name of the image.
+    pub(super) name: ImageName,
+    /// Id that the image must have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) id: Option<ImageId>,
+    /// Disk to import if the cluster has no image of this name: a path from the folder of this file, a URL, or a name
+    /// that `blixard image search` lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) from: Option<String>,
+    /// SHA-256 or SHA-512 hash of the download, or the URL of a list of hashes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checksum: Option<String>,
+}
+
+/// Content without positions.
+pub(super) type Plain = Content<ImageEntry, VmDefinition>;
+
+/// File that was read.
+#[derive(Debug)]
+pub(super) struct Source {
+    /// Name of the file in messages.
+    pub(super) name: String,
+    /// Folder in which paths in the file start.
+    pub(super) folder: PathBuf,
+    /// Value of the project label; `None` for standard input without a `project`.
+    pub(super) project: Option<String>,
+    pub(super) images: Vec<Spanned<ImageEntry>>,
+    pub(super) vms: Vec<Spanned<VmDefinition>>,
+    /// Number of tabs that were replaced at the start of each line.
+    tabs: Vec<usize>,
+}
+
+impl Source {
+    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
+        if files::is_stdio(path) {
+            return Self::parse("standard input", &read_text(std::io::stdin(), "standard input")?);
+        }
+
+        let name = path.display().to_string();
+        let opened =
+            path.canonicalize().or_else(|_| std::path::absolute(path)).and_then(|whole| Ok((File::open(path)?, whole)));
+        let (file, whole) = opened.map_err(|error| Failure::usage(format!("open {name}: {error}")))?;
+        let mut source = Self::parse(&name, &read_text(&file, &name)?)?;
+        // A pipe, as in `-f <(command)`, has the same path for every content.
+        if file.metadata().is_ok_and(|metadata| metadata.is_file()) && !whole.starts_with("/dev") {
+            source.folder = whole.parent().unwrap_or(&whole).to_owned();
+            source.project.get_or_insert_with(|| project_of(&whole));
+        }
+        Ok(source)
+    }
+
+    fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
+        let (text, tabs) = without_indenting_tabs(text);
+        let (name, folder) = (name.to_owned(), PathBuf::from("."));
+        let mut source = Self { name, folder, project: None, images: Vec::new(), vms: Vec::new(), tabs };
+        if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#') || line == "---") {
+            bail!(Failure::usage(format!("{} is empty", source.name)).next_step("`vms: []` describes no VMs"));
+        }
+
+        let content: Content<Spanned<ImageEntry>, Spanned<VmDefinition>> =
+            decode(&text).map_err(|error| source.syntax_error(&error))?;
+        (source.project, source.images, source.vms) =
+            (content.project, content.images.unwrap_or_default(), content.vms);
+
+        source
+            .check_unique("image", source.images.iter().map(|image| (image.value.name.as_str(), image.referenced)))?;
+        source.check_unique("VM", source.vms.iter().map(|vm| (vm.value.name.as_str(), vm.referenced)))?;
+        Ok(source)
+    }
+
+    /// Returns a position as compilers write it, so that editors can go there.
+    pub(super) fn position(&self, at: Location) -> String {
+        let tabs = (at.line() as usize).checked_sub(1).and_then(|index| self.tabs.get(index)).copied().unwrap_or(0);
+        let column = at.column().saturating_sub((tabs * (TAB.len() - 1)) as u64).max(1);
+        format!("{}:{}:{column}", self.name, at.line())
+    }
+
+    fn syntax_error(&self, error: &serde_saphyr::Error) -> Failure {
+        use serde_saphyr::MessageFormatter;
+
+        let error = error.without_snippet();
+        let place = error.location().map_or_else(|| self.name.clone(), |at| self.position(at));
+        let reason = output::clean(&serde_saphyr::UserMessageFormatter.format_message(error));
+        Failure::usage(format!("{place}: {reason}")).next_step("correct the file; nothing was changed")
+    }
+
+    fn check_unique<'a>(&self, what: &str, names: impl Iterator<Item = (&'a str, Location)>) -> anyhow::Result<()> {
+        let mut seen = BTreeSet::new();
+        for (name, at) in names {
+            ensure!(
+                seen.insert(name),
+                Failure::usage(format!("{}: a second {what} is named {name}", self.position(at)))
+            );
+        }
+        Ok(())
+    }
+}
+
+fn decode<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_saphyr::Error> {
+    let options = serde_saphyr::options! {
+        with_snippet: false,
+        budget: serde_saphyr::budget! {
+            max_nodes: VALUES_MAX,
+            max_events: 2 * VALUES_MAX,
+            max_aliases: VALUES_MAX,
+            max_merge_keys: VALUES_MAX,
+            // Many VMs may share one anchor.
+            enforce_alias_anchor_ratio: false,
+        },
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: VALUES_MAX },
+    };
+    serde_saphyr::from_str_with_options(text, options)
+}
+
+fn read_text(content: impl Read, name: &str) -> anyhow::Result<String> {
+    let mut bytes = Vec::new();
+    let read = content.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|error| Failure::usage(format!("read {name}: {error}")))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        bail!(Failure::usage(format!("{name} is larger than {} MiB", FILE_BYTES_MAX >> 20)).next_step("split it"));
+    }
+    let not_text =
+        || Failure::usage(format!("{name} is not text in UTF-8, UTF-16 or Latin-1")).next_step("save it as UTF-8");
+    Ok(decode_text(&bytes).ok_or_else(not_text)?)
+}
+
+/// Replaces the tabs with which lines begin, which YAML forbids. Returns the number for each line, too.
+fn without_indenting_tabs(text: &str) -> (String, Vec<usize>) {
+    let (mut spaced, mut counts) = (String::with_capacity(text.len()), Vec::new());
+    for line in text.split_inclusive('\n') {
+        let rest = line.trim_start_matches('\t');
+        counts.push(line.len() - rest.len());
+        spaced += &TAB.repeat(line.len() - rest.len());
+        spaced += rest;
+    }
+    (spaced, counts)
+}
+
+/// Returns a path as the value of a label. One that is too long, or is no plain text, becomes its hash.
+fn project_of(path: &Path) -> String {
+    let fits = |text: &&str| text.chars().count() <= LABEL_VALUE_CHARS_MAX && !text.contains(char::is_control);
+    let hash = || blake3::hash(path.as_os_str().as_encoded_bytes()).to_string();
+    path.to_str().filter(fits).map_or_else(hash, str::to_owned)
+}
+
+/// Returns the YAML of a file, and checks that `apply` reads the same from it.
+pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
+    let reads_back =
+        |text: &String| decode::<Plain>(&without_indenting_tabs(text).0).is_ok_and(|read| read == *content);
+    let readable = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
+    if let Some(text) = serde_saphyr::to_string_with_options(content, readable).ok().filter(reads_back) {
+        return Ok(text);
+    }
+    // The readable styles of YAML cannot hold every text.
+    let quoted = serde_saphyr::ser_options! { quote_all: true, prefer_block_scalars: false };
+    let text = serde_saphyr::to_string_with_options(content, quoted).context("encode the definitions as YAML")?;
+    ensure!(reads_back(&text), "the definitions do not fit in one file: select fewer with names or --label");
+    Ok(text)
+}
+
+/// Returns the JSON schema of the file.
+pub(super) fn schema() -> String {
+    // Editors know draft 7 best.
+    let schema = schemars::generate::SchemaSettings::draft07().into_generator().into_root_schema_for::<Plain>();
+    serde_json::to_string_pretty(&schema).expect("a schema is JSON") + "\n"
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn vms(text: &str) -> Vec<VmDefinition> {
+        Source::parse("c.yaml", text).unwrap().vms.into_iter().map(|vm| vm.value).collect()
+    }
+
+    #[test]
+    fn a_file_may_be_written_in_many_ways() {
+        let plain = "vms:\n  - name: web\n    image: tiny\n    memory: 2G\n    firmware: uefi\n    labels: {v: '1.10'}\n    \
+                     network_cards:\n      - publish: ['22:22/tcp']\n    first_boot:\n      user_data: |\n        #!/bin/sh\n";
+        let expected = vms(plain);
+        assert_eq!((expected[0].memory.0, expected[0].labels["v"].as_str()), (2048, "1.10"));
+        for other in [
+            plain.replace('\n', "\r\n"),
+            plain.replace("    ", "\t\t").replace("\n  -", "\n\t-"),
+            plain.replace("2G", "2048 MiB").replace("uefi", "UEFI").replace("'1.10'", "1.10"),
+            plain.replace("'22:22/tcp'", "22:22"),
+            plain.replace("/tcp", "/TCP") + "    vcpus: 1\n    restart: On-Failure\n    screen: no\n",
+            format!("---\n# VMs\n{plain}...\n"),
+            serde_json::json!({ "vms": expected }).to_string(),
+        ] {
+            assert_eq!(vms(&other), expected, "{other}");
+        }
+
+        let shared = vms("vms:\n- &web {name: a, image: tiny, vcpus: 2}\n- <<: *web\n  name: b\n");
+        assert_eq!((shared[1].name.as_str(), shared[1].vcpus), ("b", 2));
+    }
+
+    #[test]
+    fn errors_name_line_and_column_and_show_no_other_line() {
+        let start = "vms:\n- first_boot: {user_data: hunter2}\n  name: web\n  image: tiny\n";
+        for (rest, expected) in [
+            ("  memory: 2048\n", "c.yaml:5:11: \"2048\" is not a size: expected a number with a unit"),
+            ("\tmemory: lots\n", "c.yaml:5:10: \"lots\" is not a size"),
+            ("  Memory: 2G\n", "c.yaml:5:3: unknown field `Memory`"),
+            ("  vcpus: many\n", "c.yaml:5:10: "),
+            ("  name: db\n", "c.yaml:5:3: duplicate"),
+            (
+                "  network_cards:\n  - publish:\n    - 80:80\n    - http\n",
+                "c.yaml:8:7: \"http\" is not a published port",
+            ),
+            ("- name: DB\n  image: tiny\n", "c.yaml:5:9: \"DB\" is not a vm name"),
+            ("- name: web\n  image: tiny\n", "c.yaml:5:3: a second VM is named web"),
+            ("- name: db\n", "missing field `image`"),
+            ("  labels: [\n", "c.yaml:"),
+            ("---\nvms: []\n", "c.yaml:"),
+        ] {
+            let error = Source::parse("c.yaml", &format!("{start}{rest}")).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{rest}: {error}");
+        }
+        // A failed `blixard export > FILE` leaves such a file, with which `--prune` would delete all.
+        for empty in ["", "# VMs\n---\n", "project: shop\n", "vms:\n"] {
+            assert!(Source::parse("c.yaml", empty).is_err(), "{empty:?}");
+        }
+    }
+
+    #[test]
+    fn any_text_is_exported_so_that_it_is_read_back() {
+        let texts = [
+            "yes",
+            "1.10",
+            "~",
+            "",
+            " a ",
+            "a: b # c",
+            "a\r\nb\r\n",
+            "\ta\n\n\n",
+            " a\nb",
+            "a \n",
+            "\u{1b}\u{85}\u{2028}\0",
+        ];
+        for text in texts.into_iter().map(str::to_owned).chain(["long ".repeat(100)]) {
+            let mut vm = VmDefinition::new("007".parse().unwrap(), "1e3".parse().unwrap());
+            vm.first_boot.user_data = Some(text.clone());
+            vm.labels.insert(text.clone(), text.clone());
+            let content = Plain { project: None, images: None, vms: vec![vm] };
+            assert_eq!(vms(&encode(&content).unwrap()), content.vms, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn aliases_cannot_multiply_a_file() {
+        let keys = format!("[{}]", vec!["k"; 3000].join(","));
+        let vms: String =
+            (0..3000).map(|n| format!("- {{name: v{n}, image: i, first_boot: {{ssh_keys: *keys}}}}\n")).collect();
+        let text = format!("vms:\n- {{name: a, image: i, first_boot: {{ssh_keys: &keys {keys}}}}}\n{vms}");
+        assert!(Source::parse("c.yaml", &text).is_err());
+    }
+}

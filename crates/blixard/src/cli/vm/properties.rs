@@ -1,0 +1,163 @@
+//! Flags that set properties of a VM's definition, which `vm create`, `run` and `vm set` share.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use blixard_api::first_boot::{self, FirstBootError};
+use blixard_core::{ConfigSource, Firmware, FirstBoot, NodeId, Strategy, VmChange, VmDefinition};
+use clap::builder::BoolishValueParser;
+use clap::{Args, ValueEnum};
+
+use super::super::output;
+use super::super::values::{self, Label};
+use super::{ssh_keys, user_data};
+use crate::failure::Failure;
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum FirmwareName {
+    Bios,
+    Uefi,
+}
+
+/// Strategy for choosing among suitable nodes.
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+enum StrategyName {
+    /// The emptiest node.
+    Spread,
+    /// The fullest node that still has enough resources.
+    Pack,
+}
+
+/// Flags whose properties nodes of release 0.2.0 can change, too.
+#[derive(Debug, Args)]
+pub(super) struct ReleasedProperties {
+    /// Set a label of the vm, for you and your tools. May be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
+    labels: Vec<Label>,
+    /// Describe the vm in one line.
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+    /// Boot with this firmware. Default: the one that the image needs.
+    #[arg(long, value_enum)]
+    firmware: Option<FirmwareName>,
+    /// Give the VM a screen and a tablet as pointer, for `blixard vm screen`. --screen=off removes them. A VM that boots
+    /// from a disk or CD always has the screen.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    screen: Option<bool>,
+}
+
+impl ReleasedProperties {
+    pub(super) fn change(&self) -> VmChange {
+        let mut change = VmChange::default();
+        change.labels = self.labels.iter().map(|label| (label.key.clone(), Some(label.value.clone()))).collect();
+        change.description.clone_from(&self.description);
+        change.screen = self.screen;
+        change.firmware = self.firmware.map(|name| match name {
+            FirmwareName::Bios => Firmware::Bios,
+            FirmwareName::Uefi => Firmware::Uefi,
+        });
+        change
+    }
+}
+
+/// Flags of all other properties. A flag that may be repeated replaces the whole list.
+#[derive(Debug, Default, PartialEq, Args)]
+pub(super) struct Properties {
+    /// Place the vm on this node only.
+    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    node: Option<NodeId>,
+    /// Place the vm only on nodes with this label. May be repeated.
+    #[arg(long = "require", value_name = "KEY=VALUE", value_parser = values::label)]
+    require: Vec<Label>,
+    /// Place the vms of this group on different nodes.
+    #[arg(long, value_name = "GROUP")]
+    anti_affinity: Option<String>,
+    /// Select how to choose among suitable nodes. Default: spread.
+    #[arg(long, value_enum)]
+    strategy: Option<StrategyName>,
+    /// Pass this file to cloud-init in the guest as user data.
+    #[arg(long, value_name = "FILE")]
+    user_data: Option<PathBuf>,
+    /// Do not check that cloud-init can read the user data.
+    #[arg(long, requires = "user_data")]
+    no_check: bool,
+    /// Allow ssh logins with this public key, with the keys in this file, or, for `agent`, with those of your
+    /// ssh-agent. May be repeated.
+    // A private key begins with hyphens, and the error about an unknown flag would print it.
+    #[arg(long = "ssh-key", value_name = "FILE|KEY", allow_hyphen_values = true)]
+    ssh_keys: Vec<String>,
+    /// Write a file in the guest at its first boot, by cloud-init. Its content is the current value of a document's
+    /// key. May be repeated.
+    #[arg(long = "config-file", value_name = "PATH=doc:DOCUMENT/KEY")]
+    config_files: Vec<ConfigSource>,
+    /// Refuse to delete the VM, until --protect=off.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    protect: Option<bool>,
+}
+
+/// Flags, with the content of the files that they name.
+#[derive(Debug)]
+pub(super) struct Edits<'a> {
+    flags: &'a Properties,
+    files: FirstBoot,
+}
+
+impl Properties {
+    /// Reads and checks the files that the flags name.
+    pub(super) fn read(&self) -> anyhow::Result<Edits<'_>> {
+        let mut files = FirstBoot::default();
+        files.user_data = self.user_data.as_deref().map(user_data::read).transpose().context("--user-data")?;
+        for value in &self.ssh_keys {
+            files.ssh_keys.extend(ssh_keys::read(value).context("--ssh-key")?);
+        }
+
+        let warning = first_boot::check(&files, &FirstBoot::default(), !self.no_check).map_err(refusal);
+        if let Some(warning) = warning.context("--user-data")? {
+            output::note(&format!("warning: {warning}"));
+        }
+        Ok(Edits { flags: self, files })
+    }
+}
+
+fn refusal(error: FirstBootError) -> Failure {
+    Failure::usage(error).next_step("correct the file, or add --no-check if the guest can read it as it is")
+}
+
+impl Edits<'_> {
+    pub(super) fn are_empty(&self) -> bool {
+        *self.flags == Properties::default()
+    }
+
+    pub(super) fn has_unchecked_user_data(&self) -> bool {
+        self.flags.no_check
+    }
+
+    /// Sets the properties whose flags were given.
+    pub(super) fn edit(&self, definition: &mut VmDefinition) {
+        let Self { flags, files } = self;
+        definition.protect = flags.protect.unwrap_or(definition.protect);
+
+        let placement = &mut definition.placement;
+        placement.node = flags.node.or(placement.node);
+        if !flags.require.is_empty() {
+            placement.require = flags.require.iter().map(|label| (label.key.clone(), label.value.clone())).collect();
+        }
+        placement.anti_affinity = flags.anti_affinity.clone().or(placement.anti_affinity.take());
+        placement.strategy = match flags.strategy {
+            Some(StrategyName::Spread) => Strategy::Spread,
+            Some(StrategyName::Pack) => Strategy::Pack,
+            None => placement.strategy,
+        };
+
+        let first_boot = &mut definition.first_boot;
+        first_boot.user_data = files.user_data.clone().or(first_boot.user_data.take());
+        if !files.ssh_keys.is_empty() {
+            first_boot.ssh_keys.clone_from(&files.ssh_keys);
+        }
+        if !flags.config_files.is_empty() {
+            first_boot.files.clone_from(&flags.config_files);
+        }
+    }
+}
