@@ -1,4 +1,4 @@
-//! `cargo xtask upgrade`: builds an earlier release from the git history, and runs the test of a rolling upgrade with it.
+//! `cargo xtask upgrade`: builds each earlier release from the git history, and runs the test of a rolling upgrade with it.
 
 use crate::{guest, process, setup, workspace_root};
 use anyhow::{Context, Result};
@@ -7,14 +7,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use toml::Table;
 
-/// Version and commit of the release.
-const RELEASE: (&str, &str) = ("0.1.0", "54c693ec2a43c28ad36c2344995e30dfa223576b");
+/// Version and commit of each release, oldest first.
+pub(crate) const RELEASES: [(&str, &str); 2] =
+    [("0.1.0", "54c693ec2a43c28ad36c2344995e30dfa223576b"), ("0.2.0", "736f4b23a14b5f1105ea9b21e4a0240a428de9d7")];
 
 /// Runs the test.
 pub fn run() -> Result<()> {
     setup::install_missing(setup::BOOT)?;
     guest::run(false, false)?;
-    let program = build_release(RELEASE)?.program;
+    RELEASES.into_iter().try_for_each(upgrade_from)
+}
+
+fn upgrade_from(release: (&str, &str)) -> Result<()> {
+    let program = build_release(release)?.program;
     let mut cargo = process::cargo();
     cargo.args(["test", "--locked", "--workspace", "--test", "e2e", "upgrade::", "--", "--nocapture"]);
     process::check(cargo.env("BLIXARD_E2E_RELEASE", program).current_dir(workspace_root()))

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// Debian release of the deep check. Its systemd 252 lacks `DelegateSubgroup=` and `RestartSteps=`.
 pub const RELEASE: &str = "bookworm";
 /// Version and commit of the release whose package is upgraded.
-const LAST_RELEASE: (&str, &str) = ("0.2.0", "736f4b23a14b5f1105ea9b21e4a0240a428de9d7");
+const LAST_RELEASE: (&str, &str) = upgrade::RELEASES[upgrade::RELEASES.len() - 1];
 /// Dependencies of the package. The guest cannot download them.
 const DEPENDENCIES: &[&str] = &["qemu-system-x86", "qemu-utils"];
 const INSTALL: &str = include_str!("install.sh");

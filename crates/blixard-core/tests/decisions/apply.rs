@@ -367,7 +367,9 @@ fn each_change_requires_its_role() {
     let reported =
         ["AdmitNode", "UpdateNode", "WantCopy", "ReportCopy", "ReleaseCopy", "PlaceVm", "ReportVm", "ForgetVm", "Note"];
     let rare = ["InitCluster", "SetDocumentsSecret", "RecordDeed", "RecordBoot", "Prefetch", "EndPrefetch", "Recover"];
-    let nodes_only = [&rare[..], &reported].concat();
+    let admin_only = [&admin_only[..], &["AddRecipient", "RemoveRecipient"]].concat();
+    let operator = [&operator[..], &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt"]].concat();
+    let nodes_only = [&rare[..], &reported, &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk"]].concat();
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     for _ in 0..2_000 {
@@ -378,7 +380,7 @@ fn each_change_requires_its_role() {
             (ClientRole::Operator, operator.contains(&word.as_str())),
             (ClientRole::Admin, !nodes_only.contains(&word.as_str())),
         ] {
-            let mut state = cluster(2);
+            let mut state = State { level: blixard_core::FeatureLevel::LATEST, ..cluster(2) };
             let client = Client { key: endpoint(60), name: "bob".into(), added_at: UnixMs(0), role };
             state.apply(&by_user(5_000, Change::GrantClient(client))).unwrap();
             let before = state.clone();

@@ -8,12 +8,12 @@ use blixard_core::{
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
-use crate::generator::{self, prelude, request_key, step, steps};
+use crate::generator::{self, request_key, step, steps, upgraded_prelude};
 
 /// Returns the commands of a generated log. Each is adapted to the state after the ones before it.
 fn log(steps: &[generator::Step]) -> Vec<Command> {
     let mut at = 10_000;
-    let mut log = prelude(3);
+    let mut log = upgraded_prelude(3);
     let mut state = replayed(State::default(), &log);
     for step in steps {
         let command = step.command(&state, &mut at);
@@ -168,7 +168,9 @@ proptest! {
                 Change::UpdateNode(_) | Change::WantCopy { .. } | Change::ReportCopy { .. } | Change::PlaceVm { .. }
                 | Change::ReportVm { .. } | Change::ForgetVm { .. } | Change::Note(_)
                 | Change::SetDocumentsSecret(_) | Change::ReleaseCopy { .. }
-                | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. } => false,
+                | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. }
+                | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
+                | Change::ReportDisk { .. } => false,
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),
                 _ => true,
@@ -283,14 +285,17 @@ fn generated_logs_cover_all_changes_and_rejections() {
             *reached.entry(outcome).or_default() += 1;
         }
     }
-    let changes = "ChangeSettings CreateToken RevokeToken AdmitNode UpdateNode RemoveNode GrantClient RevokeClient \
-                   AddImage DeleteImage WantCopy ReportCopy CreateVm StartVm StopVm RestartVm DeleteVm PlaceVm ReportVm \
-                   ForgetVm";
     let rejections = "ClusterExists Invalid UnknownToken WrongSecret TokenExpired TokenUsedUp TokenRevoked TokenMissing \
                       NodeIdTaken NodeKnownAs NodeRemoved UnknownNode LastNode NodeHasVms NodeHasLastCopy LastAdmin \
                       UnknownClient ImageNameTaken ImageKnownAs UnknownImage ImageInUse VmNameTaken UnknownVm VmDeleting \
-                      StaleEpoch AlreadyPlaced DoesNotFit NotAllowed RequestIdTaken";
-    let missed: Vec<&str> =
-        changes.split(" ").chain(rejections.split(' ')).filter(|kind| !reached.contains_key(*kind)).collect();
+                      StaleEpoch AlreadyPlaced DoesNotFit NotAllowed RequestIdTaken StaleRevision Impossible VmProtected";
+    // A new kind of change does not compile without a golden file, and then needs a step in the generator.
+    let changes: Vec<String> = crate::golden::changes().iter().map(|(_, change)| variant(change)).collect();
+    let missed: Vec<&str> = changes
+        .iter()
+        .map(String::as_str)
+        .chain(rejections.split(' '))
+        .filter(|kind| !reached.contains_key(*kind))
+        .collect();
     assert!(missed.is_empty(), "never reached: {missed:?}, of {reached:?}");
 }

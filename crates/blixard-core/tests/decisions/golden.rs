@@ -9,8 +9,9 @@ use std::path::PathBuf;
 
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
-    ConfigFile, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason,
-    RestartPolicy, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
+    ConfigFile, DefineVm, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase,
+    PrefetchReason, RestartPolicy, Revision, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic,
+    UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
@@ -80,7 +81,7 @@ fn boot() -> BootRecord {
 }
 
 /// Returns one change of each kind. The match in [`file_of`] keeps the list complete.
-fn changes() -> Vec<(&'static str, Change)> {
+pub(crate) fn changes() -> Vec<(&'static str, Change)> {
     let (id, image_id, member) = (vm_id(5), manifest(2).id(), NodeId(300));
     let client =
         || Client { key: USER, name: "ada".into(), added_at: UnixMs(1_700_000_000_000), role: ClientRole::Admin };
@@ -145,8 +146,16 @@ fn changes() -> Vec<(&'static str, Change)> {
         Change::RemoveRecipient("ops".parse().unwrap()),
         Change::ReportDelivery { name: "ops".parse().unwrap(), number: 3 },
         Change::ReportDisk { node: member, is_full: true, free_mib: 70 },
+        Change::DefineVm(Box::new(full_definition(id))),
+        Change::DeleteVmAt { id, revision: Revision([3; 16]) },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
+}
+
+fn full_definition(id: VmId) -> DefineVm {
+    let mut command = DefineVm::create(id, serde_json::from_str(crate::definitions::FULL).unwrap());
+    (command.revision, command.files, command.start) = (Some(Revision([3; 16])), full_spec().config_files, true);
+    command
 }
 
 /// Returns the file name of a change. A new kind of change does not compile until it has one, and then the test
@@ -190,6 +199,8 @@ fn file_of(change: &Change) -> &'static str {
         Change::RemoveRecipient(_) => "remove_recipient",
         Change::ReportDelivery { .. } => "report_delivery",
         Change::ReportDisk { .. } => "report_disk",
+        Change::DefineVm(_) => "define_vm",
+        Change::DeleteVmAt { .. } => "delete_vm_at",
     }
 }
 

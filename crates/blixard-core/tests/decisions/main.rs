@@ -2,6 +2,7 @@
 //!
 //! They form one program, because each further one would take as long to compile as all of its tests take to run.
 #![allow(clippy::unwrap_used)]
+#![allow(deprecated, reason = "the commands of earlier releases are tested, too")]
 
 mod apply;
 mod apply_properties;
@@ -9,6 +10,7 @@ mod audit;
 mod boot;
 mod cache;
 mod chunks;
+mod definitions;
 mod documents;
 mod generator;
 mod golden;

@@ -133,6 +133,8 @@ fn a_lazy_vm_starts_before_its_image_is_complete_and_is_settled_later() {
         Vec::<&Action>::new(),
         "its image is small, and no user chose a lazy boot"
     );
+    // Without its stored definition, the VM has the one of its spec.
+    state.definitions = Default::default();
     let mut set = |lazy| state.vms.get_mut(&id).unwrap().spec.lazy = lazy;
     set(Some(true));
     let lazy = state.clone();

@@ -14,7 +14,7 @@ use data_encoding::HEXLOWER;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 
-use crate::generator::{prelude, steps};
+use crate::generator::{steps, upgraded_prelude};
 
 /// Number of generated logs in which a recording looks for new outcomes.
 const LOGS_SEARCHED: usize = 400;
@@ -29,7 +29,7 @@ fn record() -> String {
     let (mut runner, mut seen, mut logs) = (TestRunner::deterministic(), BTreeSet::new(), Vec::new());
     for _ in 0..LOGS_SEARCHED {
         let (mut state, mut at, mut lines, mut kept) = (State::default(), 10_000, Vec::new(), 0);
-        for command in prelude(3) {
+        for command in upgraded_prelude(3) {
             lines.push(line(&command, &state.apply(&command), &state));
         }
         for step in steps(150).new_tree(&mut runner).unwrap().current() {
@@ -64,7 +64,7 @@ fn logs_of_earlier_releases_give_the_same_outcomes_and_states() {
     if std::env::var_os("BLIXARD_BLESS").is_some() && !own.exists() {
         std::fs::write(own, record()).unwrap();
     }
-    assert!(folder.join("0.1.0.log").exists());
+    assert!(folder.join("0.1.0.log").exists() && folder.join("0.2.0.log").exists());
     for path in std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()) {
         for log in std::fs::read_to_string(&path).unwrap().split("\n\n") {
             let mut state = State::default();

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test fails by panicking, and prints its measurements")]
 
 mod access;
+mod apply;
 mod boot;
 mod catalogs;
 mod clocks;

@@ -1,7 +1,7 @@
 //! A rolling upgrade of three nodes, with a running guest and clients that write.
 //!
-//! `cargo xtask upgrade` sets `BLIXARD_E2E_RELEASE` to the program of release 0.1.0. Without it, the old nodes run
-//! today's program with a label that holds them at that release's feature level.
+//! `cargo xtask upgrade` sets `BLIXARD_E2E_RELEASE` to the program of each earlier release. Without it, the old nodes
+//! run today's program with a label that holds them at the first feature level.
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -108,6 +108,8 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
     };
     let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::planned(Plan::qemu(3));
+    let version = cluster.env.command_of(old.program, &["--version"]).output().unwrap();
+    let old_level = if CommandResult::of(version).stdout.contains(" 0.2.") { 2 } else { 1 };
     for id in 1..=3 {
         old.spawn(&mut cluster, id);
         cluster.wait_ready(id);
@@ -119,32 +121,43 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
     old.run(&cluster, 1, "vm create web --image tiny --memory 128M --node 2").ends_with(0);
     cluster.wait_for_boots(1, "web", 1);
     run_in_guest(&mut cluster.console(1, "web"), "before", "echo remembered > /tmp/note");
-    wait_for_level(&cluster, 1, &[1, 2, 3]);
+    wait_for_level(&cluster, old_level, &[1, 2, 3]);
     let plan = NEW.run(&cluster, 1, "cluster upgrade").ends_with(0).stdout;
     println!("{plan}");
-    assert!(plan.contains("level 2 waits for node 1, 2, 3"), "{plan}");
+    assert!(plan.contains(&format!("level {} waits for node 1, 2, 3", old_level + 1)), "{plan}");
     assert_eq!(plan.contains("3 to upgrade"), release.is_some(), "{plan}");
 
     let mut writes = replace(&mut cluster, 2, NEW, "first");
-    wait_for_level(&cluster, 1, &[1, 3]);
+    wait_for_level(&cluster, old_level, &[1, 3]);
     exchange(&cluster, NEW, 1, 2);
     exchange(&cluster, old, 2, 1);
+    if old_level == 2 {
+        // One node lacks the route for definitions, and the other the feature level.
+        for id in [1, 2] {
+            NEW.run(&cluster, id, &format!("vm create labelled-{id} --image from-1 --label a=b --no-start"))
+                .ends_with(0);
+        }
+        assert_eq!(NEW.run(&cluster, 1, "vm list --label a=b -o name").stdout, "labelled-1\nlabelled-2\n");
+    }
+    NEW.run(&cluster, 1, "vm status web").ends_with(0);
     let before = guests(&cluster);
     writes.add(replace(&mut cluster, 3, NEW, "second"));
     // The old version gets a snapshot from a new leader, and a vm under a new guard.
     eventually("node 3 to lead", || cluster.ask(1, &["cluster", "transfer-leader", "3"]));
     writes.add(replace(&mut cluster, 2, old, "back"));
-    wait_for_level(&cluster, 1, &[1, 2]);
+    wait_for_level(&cluster, old_level, &[1, 2]);
     assert_eq!(guests(&cluster), before);
     writes.add(replace(&mut cluster, 2, NEW, "again"));
     eventually("node 1 to lead", || cluster.ask(1, &["cluster", "transfer-leader", "1"]));
     writes.add(replace(&mut cluster, 1, NEW, "leader"));
-    wait_for_level(&cluster, 2, &[]);
+    wait_for_level(&cluster, 3, &[]);
     writes.add(replace(&mut cluster, 3, NEW, "risen"));
 
     writes.assert_kept_by(&cluster, 2);
     assert_eq!(guests(&cluster), before);
     assert_eq!(run_in_guest(&mut cluster.console(3, "web"), "after", "cat /tmp/note"), "remembered");
+    NEW.run(&cluster, 1, "vm set web --protect").ends_with(0);
+    old.run(&cluster, 2, "vm delete web").ends_with(6);
     assert_eq!(NEW.run(&cluster, 1, "cluster upgrade -o name").ends_with(0).stdout, "");
     assert_eq!(old.run(&cluster, 3, "doc get config from-2").stdout, "from-2");
     let processes = cluster.processes(2, &cluster.vm(1, "web").unwrap());
@@ -162,7 +175,7 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
     stop(cluster, 3);
     old.spawn(cluster, 3);
     assert_eq!(cluster.ends(3), Some(1));
-    assert!(cluster.log(3).contains("run the newer version"));
+    assert!(cluster.log(3).contains("newer version"), "{}", cluster.log(3));
     NEW.spawn(cluster, 3);
     cluster.wait_complete();
     cluster.agreed_digest();
@@ -170,5 +183,5 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
     let joining = cluster.add_node();
     old.spawn(cluster, joining);
     assert_eq!(cluster.ends(joining), Some(10));
-    assert!(cluster.log(joining).contains("install Blixard 0.2.0 or newer"));
+    assert!(cluster.log(joining).contains("install Blixard 0.3.0 or newer"));
 }

@@ -1,0 +1,110 @@
+//! Commands of feature levels above 1.
+
+use blixard_core::{BootMode, DefineVm, FeatureLevel, Firmware, Mebibytes, Revision, Topic, VmChange, VmDefinition};
+
+use super::*;
+use crate::notifications::add_recipient;
+use crate::vm_changes::guest_report;
+
+pub(super) fn change() -> impl Strategy<Value = Change> {
+    let recipient = || prop_oneof![Just("ops"), Just("mail")];
+    prop_oneof![
+        8 => (1_u8..3).prop_map(|above| Change::RaiseLevel { level: (1 + above).try_into().unwrap() }),
+        2 => (any_catalog_image(), firmware(), any::<bool>())
+            .prop_map(|(image, firmware, cdrom)| Change::AddImageWithMode { image, mode: BootMode { firmware, cdrom } }),
+        10 => (any_vm(), vm_change()).prop_map(|(id, change)| Change::ChangeVm { id, change }),
+        3 => (any_vm(), node_id(), 0_u64..3)
+            .prop_map(|(id, node, run)| Change::ReportGuest { id, node, run, report: guest_report() }),
+        2 => recipient().prop_map(|name| add_recipient(name, &Topic::ALL)),
+        1 => recipient().prop_map(|name| Change::RemoveRecipient(name.parse().unwrap())),
+        1 => (recipient(), 0_u64..4).prop_map(|(name, number)| Change::ReportDelivery { name: name.parse().unwrap(), number }),
+        1 => (node_id(), any::<bool>()).prop_map(|(node, is_full)| Change::ReportDisk { node, is_full, free_mib: 70 }),
+        8 => define().prop_map(|command| Change::DefineVm(Box::new(command))),
+        1 => any_vm().prop_map(|id| Change::DeleteVmAt { id, revision: Revision([0; 16]) }),
+    ]
+}
+
+/// Adapts a change to the state, as a well-behaved user or node would request it.
+pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
+    let first = nearest(&state.nodes, NodeId(1));
+    match change {
+        Change::RaiseLevel { level } => {
+            *level = state.level.next().unwrap_or(FeatureLevel::LATEST);
+            *by = Actor::Node(first);
+        }
+        Change::ChangeVm { id, .. } => *id = nearest(&state.vms, *id),
+        Change::ReportGuest { id, node, run, .. } => {
+            *id = state.vms.values().find(|vm| vm.phase() == blixard_core::VmPhase::Running).map_or(*id, |vm| vm.id);
+            let vm = state.vms.get(id);
+            *node = vm.and_then(|vm| vm.placement).map_or(first, |placed| placed.node);
+            *run = vm.and_then(|vm| vm.observed.as_ref()).map_or(*run, |observed| observed.run);
+            *by = Actor::Node(*node);
+        }
+        Change::ReportDelivery { .. } => *by = Actor::Node(first),
+        Change::ReportDisk { node, .. } => {
+            *node = nearest(&state.nodes, *node);
+            *by = Actor::Node(*node);
+        }
+        Change::DefineVm(command) if !command.is_new => {
+            command.id = nearest(&state.vms, command.id);
+            if let Some(vm) = state.vms.get(&command.id) {
+                command.definition.image = state.definition(vm).image.clone();
+            }
+        }
+        Change::DeleteVmAt { id, revision } => {
+            *id = nearest(&state.vms, *id);
+            *revision = state.vms.get(id).map_or(*revision, |vm| state.definition(vm).revision());
+        }
+        _ => {}
+    }
+}
+
+fn firmware() -> impl Strategy<Value = Firmware> {
+    prop_oneof![Just(Firmware::Bios), Just(Firmware::Uefi)]
+}
+
+fn rarely<T: std::fmt::Debug>(value: impl Strategy<Value = T>) -> impl Strategy<Value = Option<T>> {
+    option::weighted(0.2, value)
+}
+
+/// Takes its values from a spec, so that some are out of their limits.
+fn vm_change() -> impl Strategy<Value = VmChange> {
+    let label = prop_oneof![9 => Just("a".to_owned()), 1 => Just("a=b".to_owned())];
+    let labels = btree_map(label, option::of(Just("b".to_owned())), 0..2);
+    let description = prop_oneof![4 => Just("sells".to_owned()), 1 => Just("\n".to_owned())];
+    let devices = (rarely(firmware()), rarely(any::<bool>()), rarely(any::<bool>()), rarely(any::<bool>()));
+    let takes = proptest::array::uniform5(proptest::bool::weighted(0.3));
+    (any_spec(), takes, rarely(1_u8..8), rarely(80_u16..83), labels, rarely(description), devices).prop_map(
+        |(spec, [vcpus, memory, disk, ports, restart], name, unpublish, labels, description, devices)| {
+            let mut change = VmChange::default();
+            change.name = name.map(|number| format!("vm-{number}").parse().unwrap());
+            (change.vcpus, change.memory_mib) = (vcpus.then_some(spec.vcpus), memory.then_some(spec.memory_mib));
+            (change.disk_mib, change.restart) = (disk.then_some(spec.disk_mib), restart.then_some(spec.restart));
+            change.publish = if ports { spec.publish } else { Vec::new() };
+            (change.unpublish, change.labels, change.description) =
+                (unpublish.into_iter().collect(), labels, description);
+            (change.firmware, change.cdrom, change.screen, change.login) = devices;
+            change
+        },
+    )
+}
+
+fn define() -> impl Strategy<Value = DefineVm> {
+    let flags = proptest::array::uniform3(any::<bool>());
+    let revision = option::weighted(0.1, Just(Revision([0; 16])));
+    (any_vm(), 1_u8..8, 0_u8..4, any_spec(), vm_change(), flags, revision).prop_map(
+        |(id, name, image, spec, change, [is_new, start, protect], revision)| {
+            let (name, image) = (format!("vm-{name}").parse().unwrap(), format!("image-{image}").parse().unwrap());
+            let mut definition = VmDefinition::new(name, image);
+            definition.memory = Mebibytes(spec.memory_mib);
+            definition.protect = protect && start;
+            (definition.placement.node, definition.placement.require) = (spec.node, spec.require);
+            (definition.placement.anti_affinity, definition.placement.strategy) = (spec.anti_affinity, spec.strategy);
+            let _ = change.edit(&mut definition);
+
+            let mut command = if is_new { DefineVm::create(id, definition) } else { DefineVm::change(id, definition) };
+            (command.start, command.revision) = (start, revision);
+            command
+        },
+    )
+}
