@@ -232,6 +232,13 @@ impl Server {
 
     /// Proposes a change in the name of the caller.
     async fn change(&self, context: RequestContext, change: Change) -> Result<Answer, Fault> {
+        // A leader of an older release cannot decode a command of a later level, so it could not say why it fails.
+        let check_level = || self.inner.raft.read(|state| state.check_level(&change));
+        if check_level().is_err() {
+            self.inner.raft.barrier().await?;
+            check_level()?;
+        }
+
         let by = Actor::Client(context.caller.0);
         // Generates an id if the caller sent none, because the command may be sent to more than one leader.
         let id = match context.id {
