@@ -6,6 +6,9 @@
 //! state      postcard                     the same postcard, then sections: each a name, a length and JSON
 //! ```
 //!
+//! From level 3 on, the state begins with the number 3. Its layout is that of format 2, but its events, answers and
+//! rejections have variants for which an older release would report a damaged file.
+//!
 //! postcard has no names, so format 1 cannot gain fields. Format 2 can: writers leave out fields and sections that have
 //! their default value, and readers fill them in. Readers never skip what they do not know, because their replica would
 //! then differ from the others.
@@ -17,6 +20,7 @@ use crate::{Command, FeatureLevel, State};
 
 const POSTCARD: u8 = 1;
 const EXTENSIBLE: u8 = 2;
+const STATE_OF_LEVEL_3: u8 = 3;
 const ALWAYS_ENCODES: &str = "plain data always encodes into memory";
 
 /// A field of the state that was added after format 1.
@@ -99,9 +103,9 @@ impl Command {
     /// # Errors
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (format, body) = split_format(bytes)?;
+        let (format, body) = split_format(bytes, EXTENSIBLE)?;
         let command: Self = if format == POSTCARD { from_postcard(body)? } else { from_json(body)? };
-        check_format(format, command.change.level())?;
+        check_format(format, command.change.level(), format_of)?;
         Ok(command)
     }
 }
@@ -120,7 +124,7 @@ impl State {
     /// # Errors
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (format, body) = split_format(bytes)?;
+        let (format, body) = split_format(bytes, STATE_OF_LEVEL_3)?;
         let (mut state, sections): (Self, Vec<(&str, &[u8])>) =
             if format == POSTCARD { (from_postcard(body)?, Vec::new()) } else { from_postcard(body)? };
         let mut known = SECTIONS.iter();
@@ -129,7 +133,7 @@ impl State {
             let section = section.ok_or_else(|| DecodeError::Unknown(format!("unexpected section {name:?}")))?;
             (section.decode)(&mut state, json)?;
         }
-        check_format(format, state.level)?;
+        check_format(format, state.level, state_format_of)?;
         state.restore_definitions();
         Ok(state)
     }
@@ -145,7 +149,7 @@ impl State {
     }
 
     fn without_sections(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![format_of(self.level)]).expect(ALWAYS_ENCODES)
+        postcard::to_extend(self, vec![state_format_of(self.level)]).expect(ALWAYS_ENCODES)
     }
 
     fn with_sections(&self, bytes: Vec<u8>) -> Vec<u8> {
@@ -163,19 +167,23 @@ fn format_of(level: FeatureLevel) -> u8 {
     if level == FeatureLevel::FIRST { POSTCARD } else { EXTENSIBLE }
 }
 
+fn state_format_of(level: FeatureLevel) -> u8 {
+    if level >= FeatureLevel::THIRD { STATE_OF_LEVEL_3 } else { format_of(level) }
+}
+
 /// Rejects content in another format than that of its level: some members of that level could not read it.
-fn check_format(format: u8, level: FeatureLevel) -> Result<(), DecodeError> {
-    if format == format_of(level) {
+fn check_format(format: u8, level: FeatureLevel, expected: fn(FeatureLevel) -> u8) -> Result<(), DecodeError> {
+    if format == expected(level) {
         return Ok(());
     }
     Err(DecodeError::Damaged(format!("content of feature level {level} in format {format}")))
 }
 
-fn split_format(bytes: &[u8]) -> Result<(u8, &[u8]), DecodeError> {
+fn split_format(bytes: &[u8], known: u8) -> Result<(u8, &[u8]), DecodeError> {
     match bytes {
         [] => Err(DecodeError::Damaged("empty".into())),
-        [format @ (POSTCARD | EXTENSIBLE), body @ ..] => Ok((*format, body)),
-        [found, ..] => Err(DecodeError::Format { found: *found, known: EXTENSIBLE }),
+        [format, body @ ..] if (POSTCARD..=known).contains(format) => Ok((*format, body)),
+        [found, ..] => Err(DecodeError::Format { found: *found, known }),
     }
 }
 

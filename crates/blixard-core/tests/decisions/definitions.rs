@@ -97,6 +97,11 @@ fn a_change_that_needs_a_new_disk_is_rejected() {
 }
 
 #[test]
+fn release_0_2_0_sees_at_the_first_byte_that_it_cannot_read_the_state() {
+    assert_eq!(running().encode()[0], 3);
+}
+
+#[test]
 fn writes_with_an_old_revision_are_rejected() {
     let mut state = running();
     let revision = web(json!({})).revision();
