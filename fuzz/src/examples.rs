@@ -398,6 +398,7 @@ pub(crate) fn requests() -> Examples {
             head("POST /v1/vms", chunked)
                 + "38\r\n{\"name\":\"web\",\"image\":\"tiny\",\"vcpus\":1,\"memory_mib\":128}\r\n0\r\n\r\n",
         ),
+        ("definition_show", head("GET /v1/definitions/web?or_stale=true", "")),
         ("definitions", head("GET /v1/definitions?label=team%3Dshop&label=db", "")),
         (
             "definition_delete",

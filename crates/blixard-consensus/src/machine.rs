@@ -113,6 +113,7 @@ impl<E: Environment> Machine<E> {
         let vm = match change {
             Change::CreateVm { id, .. } | Change::PlaceVm { id, .. } | Change::RestartVm { id, .. } => *id,
             Change::StartVm(id) => *id,
+            Change::DefineVm(command) if command.is_new => command.id,
             _ => return,
         };
         let Some(trace) = trace else { return };

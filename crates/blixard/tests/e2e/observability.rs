@@ -130,9 +130,9 @@ fn metrics_have_the_expected_values() {
         || ["vm", "operator", "copy"].map(|priority| sum("blixard_image_fetched_bytes", &[("priority", priority)]));
     assert!(fetched().iter().sum::<f64>() >= (1 << 20) as f64, "no copy was fetched: {:?}", fetched());
     assert!(sum("blixard_image_fetches", &[("outcome", "done")]) >= 1.0);
-    let create = [("route", "/v1/vms"), ("method", "POST"), ("status", "200")];
+    let create = [("route", "/v1/definitions/{name}"), ("method", "PUT"), ("status", "200")];
     assert_eq!(value(2, "blixard_api_requests", &create), 2.0);
-    assert_eq!(value(2, "blixard_api_request_duration_seconds", &[("route", "/v1/vms")]), 2.0);
+    assert_eq!(value(2, "blixard_api_request_duration_seconds", &[("route", "/v1/definitions/{name}")]), 2.0);
 }
 
 /// Returns the events that a node reports.

@@ -91,7 +91,7 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     let (leader, asked, placed) = (format!("node {leader}"), format!("node {asked}"), format!("node {placed}"));
     let of = |name: &str| by_name.get(name).cloned().unwrap_or_default();
     assert_eq!(of("blixard vm create"), ["command"], "{by_name:#?}");
-    assert_eq!(of("POST /v1/vms"), [&asked], "{by_name:#?}");
+    assert_eq!(of("PUT /v1/definitions/{name}"), [&asked], "{by_name:#?}");
     assert!(of("propose").contains(&asked.as_str()) && of("propose").contains(&leader.as_str()), "{by_name:#?}");
     assert!(of("write").len() >= 2 && of("write").iter().all(|process| *process == leader), "{by_name:#?}");
     assert_eq!(of("place"), [&leader], "{by_name:#?}");
@@ -106,8 +106,17 @@ fn one_trace_covers_a_command_up_to_the_launch() {
         path.push(span.name.as_str());
         at = spans.iter().find(|other| other.id == span.parent);
     }
-    let expected =
-        ["driver", "launch", "write", "propose", "place", "write", "propose", "POST /v1/vms", "blixard vm create"];
+    let expected = [
+        "driver",
+        "launch",
+        "write",
+        "propose",
+        "place",
+        "write",
+        "propose",
+        "PUT /v1/definitions/{name}",
+        "blixard vm create",
+    ];
     assert_eq!(path, expected);
 
     // A command without an endpoint sends no trace, although the nodes send theirs.
