@@ -8,6 +8,9 @@ use super::{Client, ClientError};
 use crate::fault::FaultKind;
 use crate::views::{DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition, VmView};
 
+/// Messages with which releases 0.1.0 and 0.2.0 answer a request for a path that they do not know.
+const UNKNOWN_PATH: [&str; 2] = ["there is no such request in this API", "the API has no such path"];
+
 impl Client {
     /// Lists the definitions of the VMs whose labels meet all filters, by name.
     ///
@@ -62,7 +65,7 @@ impl ClientError {
     /// the message shows this, because older releases have no kind for it.
     pub fn needs_upgrade(&self) -> bool {
         match self {
-            Self::Fault(fault) if fault.kind == FaultKind::NotFound => fault.message == "the API has no such path",
+            Self::Fault(fault) if fault.kind == FaultKind::NotFound => UNKNOWN_PATH.contains(&fault.message.as_str()),
             Self::Fault(fault) if fault.kind == FaultKind::Forbidden => fault.message.contains("needs feature level"),
             _ => false,
         }

@@ -11,7 +11,7 @@ const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 /** The policy `on-failure` of the command line is the default of the API. */
 const DEFAULT_RESTART = "on-failure";
 /** Faults of a node or a cluster without definitions. Older releases have no kind for them. */
-const NEEDS_UPGRADE = /the API has no such path|needs feature level/;
+const NEEDS_UPGRADE = /no such request in this API|the API has no such path|needs feature level/;
 
 const words = (text) => text.split(/[\s,]+/).filter(Boolean);
 const lines = (text) =>
