@@ -5,6 +5,8 @@
 
 use std::io::Cursor;
 
+use serde_json::Value;
+
 use crate::disk::qcow2::Flaw;
 use crate::disk::{boot, inspect, kernel};
 use crate::guard;
@@ -42,6 +44,8 @@ pub fn order(bytes: &[u8]) -> Result<Vec<u8>, String> {
 pub fn guest_agent(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let values: Result<Vec<_>, _> = serde_json::Deserializer::from_slice(bytes).into_iter().take(2).collect();
     let values = values.map_err(|error| error.to_string())?;
-    crate::qemu::guest_agent::facts_of(values.first().ok_or("there is no answer")?, values.get(1));
+    let interfaces = values.first().ok_or("there is no answer")?;
+    let interfaces: Vec<_> = serde_json::from_value(Value::clone(interfaces)).map_err(|error| error.to_string())?;
+    crate::qemu::guest_agent::facts_of(&interfaces, values.get(1));
     Ok(vec![])
 }

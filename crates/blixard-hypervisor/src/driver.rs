@@ -5,20 +5,36 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use crate::equipment::{Equipment, GuestFacts, TunnelEnd};
+use crate::guest::{GuestFacts, TunnelEnd};
+use crate::launch::Launch;
 use crate::log::{LogChunk, LogPosition, LogSpan};
 use crate::observed::{Halt, ObservedVm};
-use crate::spec::{LaunchSpec, PortForward, SpecError};
+use crate::released;
+use crate::spec::{PortForward, SpecError};
 
 /// Runs vms on this host. Every call blocks. Threads can share a driver.
 pub trait Driver: Send + Sync {
     /// Starts the vm and returns once its hypervisor runs, or returns the reason why it does not. A call for an
     /// `(epoch, run)` that already runs succeeds and changes nothing; a run that has ended is restarted. A failed
     /// launch leaves no process behind. It keeps the vm's disk and log.
-    fn launch(&self, spec: &LaunchSpec) -> Result<(), LaunchError>;
+    ///
+    /// The default is for drivers that were written before this method, and calls their deprecated ones.
+    #[allow(deprecated)]
+    fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
+        launch.validate()?;
+        let (spec, equipment) = released::split(launch);
+        self.launch_with(&spec, &equipment)
+    }
+
+    /// Starts a vm like [`start`](Driver::start). A new driver implements it as `self.start(&spec.into())`.
+    #[deprecated(since = "0.3.0", note = "use `start`")]
+    #[allow(deprecated)]
+    fn launch(&self, spec: &released::LaunchSpec) -> Result<(), LaunchError>;
 
     /// Launches like [`launch`](Driver::launch), with additions. The default is for drivers without real guests.
-    fn launch_with(&self, spec: &LaunchSpec, _equipment: &Equipment) -> Result<(), LaunchError> {
+    #[deprecated(since = "0.3.0", note = "use `start`")]
+    #[allow(deprecated)]
+    fn launch_with(&self, spec: &released::LaunchSpec, _equipment: &released::Equipment) -> Result<(), LaunchError> {
         self.launch(spec)
     }
 
@@ -100,7 +116,7 @@ pub struct Capabilities {
 /// Reason why a launch failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    /// The spec is invalid; no host can run it.
+    /// The launch is invalid; no host can run it.
     #[error("invalid spec")]
     Spec(#[from] SpecError),
     /// A newer launch was seen for this vm, so this order is out of date.
@@ -128,7 +144,7 @@ pub enum LaunchError {
         #[source]
         source: io::Error,
     },
-    /// This host, or a file named in the spec, does not fit the spec.
+    /// This host, or a file named in the launch, does not fit the launch.
     #[error("{detail}")]
     Unsuitable {
         /// Mismatch, and what to do about it.

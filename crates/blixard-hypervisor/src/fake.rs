@@ -21,11 +21,13 @@ use crate::driver::{
 };
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, now_ms, read_record, write_record};
+use crate::launch::Launch;
 use crate::log::{self, LogChunk, LogPosition, LogSpan, LogWriter};
 use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
+use crate::released::deprecated_launch_methods;
 use crate::root::Root;
-use crate::spec::{LAZY_SOCKET, LaunchSpec};
+use crate::spec::LAZY_SOCKET;
 
 const SCRIPT_FILE: &str = "script.json";
 const RUN_FILE: &str = "fake.json";
@@ -126,30 +128,30 @@ impl Shared {
     fn observe(&self, consoles: &mut Consoles<'_>, vm: &str) -> Option<ObservedVm> {
         let folder = self.folder(vm)?;
         let damaged = |detail: String| VmState::Damaged { detail };
-        let (name, epoch, run, restarts, state) = match folder.spec() {
+        let (name, epoch, run, restarts, state) = match folder.launch() {
             Err(error) => (String::new(), 0, 0, 0, damaged(error.to_string())),
             Ok(None) => (String::new(), 0, 0, 0, interrupted()),
-            Ok(Some(spec)) => {
-                let state = self.state(consoles, &folder, &spec).unwrap_or_else(damaged);
-                (spec.name, spec.epoch, spec.run, spec.restarts, state)
+            Ok(Some(launch)) => {
+                let state = self.state(consoles, &folder, &launch).unwrap_or_else(damaged);
+                (launch.name, launch.epoch, launch.run, launch.restarts, state)
             }
         };
         let last_exit = folder.last_exit().map(|exit| exit.reason());
         Some(ObservedVm { vm: vm.to_owned(), name, epoch, run, restarts, last_exit, state })
     }
 
-    fn state(&self, consoles: &mut Consoles<'_>, folder: &Folder, spec: &LaunchSpec) -> Result<VmState, String> {
+    fn state(&self, consoles: &mut Consoles<'_>, folder: &Folder, launch: &Launch) -> Result<VmState, String> {
         let exit = folder.exit().map_err(|error| error.to_string())?;
-        if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (spec.epoch, spec.run)) {
+        if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (launch.epoch, launch.run)) {
             return Ok(exit.state());
         }
         let record = run_record(folder).map_err(|error| format!("{RUN_FILE}: {error}"))?;
-        let Some(record) = record.filter(|record| (record.epoch, record.run) == (spec.epoch, spec.run)) else {
+        let Some(record) = record.filter(|record| (record.epoch, record.run) == (launch.epoch, launch.run)) else {
             return Ok(interrupted());
         };
         if let Some(stop) = record.stop.as_ref().filter(|stop| stop.forced_ms <= now_ms()) {
             let reason = ExitReason::Forced { timeout_ms: stop.forced_ms - stop.ordered_ms };
-            let exit = self.write_exit(consoles, folder, spec, reason).map_err(|error| error.to_string())?;
+            let exit = self.write_exit(consoles, folder, launch, reason).map_err(|error| error.to_string())?;
             return Ok(exit.state());
         }
         Ok(VmState::Running(Running {
@@ -171,15 +173,16 @@ impl Shared {
         &self,
         consoles: &mut Consoles<'_>,
         folder: &Folder,
-        spec: &LaunchSpec,
+        launch: &Launch,
         reason: ExitReason,
     ) -> io::Result<ExitRecord> {
         let at_ms = now_ms();
         let since_ms = run_record(folder)?.map_or(at_ms, |record| record.since_ms);
         let ran_ms = at_ms.saturating_sub(since_ms);
-        let exit = ExitRecord::new(spec.epoch, spec.run, reason, at_ms, ran_ms).with_failure(None, folder.last_exit());
+        let exit =
+            ExitRecord::new(launch.epoch, launch.run, reason, at_ms, ran_ms).with_failure(None, folder.last_exit());
         folder.write_exit(&exit)?;
-        for viewer in consoles.remove(&spec.vm).unwrap_or_default() {
+        for viewer in consoles.remove(&launch.vm).unwrap_or_default() {
             // A viewer that has disconnected needs no shutdown.
             let _ = viewer.shutdown(Shutdown::Both);
         }
@@ -189,8 +192,8 @@ impl Shared {
     fn end_run(&self, consoles: &mut Consoles<'_>, vm: &str, reason: ExitReason) -> io::Result<bool> {
         let Some(folder) = self.folder(vm) else { return Ok(false) };
         let is_running = matches!(self.observe(consoles, vm), Some(seen) if is_running(&seen));
-        if let (true, Ok(Some(spec))) = (is_running, folder.spec()) {
-            self.write_exit(consoles, &folder, &spec, reason)?;
+        if let (true, Ok(Some(launch))) = (is_running, folder.launch()) {
+            self.write_exit(consoles, &folder, &launch, reason)?;
         }
         Ok(is_running)
     }
@@ -247,41 +250,43 @@ fn interrupted() -> VmState {
 }
 
 impl Driver for FakeDriver {
-    fn launch(&self, spec: &LaunchSpec) -> Result<(), LaunchError> {
-        spec.validate()?;
+    deprecated_launch_methods!();
+
+    fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
+        launch.validate()?;
         let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
         let shared = &self.shared;
         let mut consoles = shared.lock();
-        if let Some(seen) = shared.observe(&mut consoles, &spec.vm) {
-            match check_launch(&seen, spec)? {
+        if let Some(seen) = shared.observe(&mut consoles, &launch.vm) {
+            match check_launch(&seen, launch)? {
                 LaunchCheck::RunsAlready => return Ok(()),
                 LaunchCheck::MayStart | LaunchCheck::Starting => {}
             }
         }
         let folder = shared
             .root
-            .folder(&spec.vm)
-            .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", spec.vm) })?;
+            .folder(&launch.vm)
+            .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", launch.vm) })?;
         folder.create().map_err(context("create the folder of the vm"))?;
-        folder.write_spec(spec).map_err(context("write spec.json"))?;
+        folder.write_launch(launch).map_err(context("write spec.json"))?;
         folder.clear_run().map_err(context("delete the files of the last run"))?;
         let script = shared.script().map_err(context("read the script"))?;
-        let named = |vms: &BTreeMap<String, String>| vms.get(&spec.vm).or_else(|| vms.get(&spec.name)).cloned();
+        let named = |vms: &BTreeMap<String, String>| vms.get(&launch.vm).or_else(|| vms.get(&launch.name)).cloned();
         if let Some(detail) = named(&script.launch_failures) {
             let reason = ExitReason::LaunchFailed { detail: detail.clone() };
-            shared.write_exit(&mut consoles, &folder, spec, reason).map_err(context("write exit.json"))?;
+            shared.write_exit(&mut consoles, &folder, launch, reason).map_err(context("write exit.json"))?;
             return Err(LaunchError::Hypervisor { detail });
         }
-        let lazy = spec.boot.base().and_then(|base| base.lazy.as_ref());
+        let lazy = launch.lazy_image().and_then(|base| base.lazy.as_ref());
         if let Some(lazy) = lazy {
             connect_to_base(&lazy.server).map_err(context("connect to the server of the base"))?;
         }
         let (since_ms, lazy) = (now_ms(), lazy.is_some());
-        let record = RunRecord { epoch: spec.epoch, run: spec.run, since_ms, stop: None, lazy };
+        let record = RunRecord { epoch: launch.epoch, run: launch.run, since_ms, stop: None, lazy };
         write_record(&folder.path().join(RUN_FILE), &record).map_err(context("write the record of the run"))?;
-        let banner = format!("fake guest {}, epoch {}, run {}\r\n", spec.name, spec.epoch, spec.run);
+        let banner = format!("fake guest {}, epoch {}, run {}\r\n", launch.name, launch.epoch, launch.run);
         let banner = format!("{banner}blixard-guest: ready\r\n");
-        Shared::output(&mut consoles, &folder, &spec.vm, banner.as_bytes()).map_err(context("write the console log"))
+        Shared::output(&mut consoles, &folder, &launch.vm, banner.as_bytes()).map_err(context("write the console log"))
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
@@ -319,7 +324,7 @@ impl Driver for FakeDriver {
         let unknown = || SettleError::Unknown { vm: vm.to_owned() };
         let mut consoles = shared.lock();
         let (folder, seen) = shared.folder(vm).zip(shared.observe(&mut consoles, vm)).ok_or_else(unknown)?;
-        let base = folder.spec().ok().flatten().and_then(|spec| spec.boot.base().map(|base| base.path.clone()));
+        let base = folder.launch().ok().flatten().and_then(|launch| launch.lazy_image().map(|base| base.path.clone()));
         let settle = || -> io::Result<()> {
             let record = run_record(&folder)?.filter(|record| record.lazy && is_running(&seen));
             let (Some(mut record), Some(base)) = (record, base) else { return Ok(()) };

@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::ExitRecord;
 use crate::identity::ProcessIdentity;
+use crate::launch::Launch;
 use crate::observed::{Accelerator, Halt};
 use crate::qmp::Settling;
-use crate::spec::LaunchSpec;
+use crate::released::StoredLaunch;
 
 /// Maximum size of a record. A spec with the largest seed, escaped, stays well below it.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
@@ -32,6 +33,7 @@ pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
 pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
 pub(crate) const VARIABLES_FILE: &str = "uefi-vars.fd";
+pub(crate) const MACHINE_FILE: &str = "machine.json";
 const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
@@ -90,6 +92,9 @@ pub(crate) struct Plan {
     /// Lowest published port of this host.
     #[serde(default)]
     pub(crate) lowest_port: Option<u16>,
+    /// True if `machine.json` belongs to this run.
+    #[serde(default)]
+    pub(crate) has_machine_record: bool,
 }
 
 /// State that a guard records while it runs.
@@ -153,12 +158,14 @@ impl Folder {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)
     }
 
-    pub(crate) fn spec(&self) -> Result<Option<LaunchSpec>, RecordError> {
-        self.read(SPEC_FILE)
+    /// Returns the last launch, with the size, disk and ports that its guest has got since. Its other hardware is only
+    /// in the machine record.
+    pub(crate) fn launch(&self) -> Result<Option<Launch>, RecordError> {
+        Ok(self.read(SPEC_FILE)?.as_ref().map(StoredLaunch::launch))
     }
 
-    pub(crate) fn write_spec(&self, spec: &LaunchSpec) -> io::Result<()> {
-        self.write(SPEC_FILE, spec)
+    pub(crate) fn write_launch(&self, launch: &Launch) -> io::Result<()> {
+        self.write(SPEC_FILE, &StoredLaunch::new(launch))
     }
 
     pub(crate) fn plan(&self) -> Result<Option<Plan>, RecordError> {
@@ -195,6 +202,7 @@ impl Folder {
             GUARD_FILE,
             HALT_FILE,
             PLAN_FILE,
+            MACHINE_FILE,
             CONTROL_SOCKET,
             CONSOLE_SOCKET,
             MONITOR_SOCKET,

@@ -8,7 +8,7 @@
 //!
 //! The node's agent calls this crate:
 //!
-//! - [`Driver::launch`], [`stop`](Driver::stop), [`kill`](Driver::kill) and [`remove`](Driver::remove) change vms.
+//! - [`Driver::start`], [`stop`](Driver::stop), [`kill`](Driver::kill) and [`remove`](Driver::remove) change vms.
 //! - [`settle`](Driver::settle) switches a guest from the image server to the image file, once the file is complete.
 //! - [`list`](Driver::list) returns the state of all vms, and [`wait_change`](Driver::wait_change) blocks until it may
 //!   have changed.
@@ -37,7 +37,8 @@
 //!
 //! | file | written by | holds |
 //! |---|---|---|
-//! | `spec.json` | driver | the [`LaunchSpec`] of the last launch |
+//! | `spec.json` | driver | the last [`Launch`], in the format of release 0.1.0 |
+//! | `machine.json` | driver | the machine record: the exact virtual hardware of the run |
 //! | `plan.json` | driver | the guard's instructions: program, arguments, files, control group |
 //! | `guard.json` | guard | process ids with start times (to detect reused ids), state, and missing confinement with its reason |
 //! | `exit.json` | guard, or driver if the guard could not | exit reason of the run |
@@ -76,13 +77,14 @@ mod confinement;
 pub mod decoders;
 mod disk;
 mod driver;
-mod equipment;
 mod exit;
 mod fake;
 mod folder;
 pub mod guard;
+mod guest;
 mod host;
 mod identity;
+mod launch;
 mod log;
 mod observe;
 mod observed;
@@ -90,6 +92,7 @@ mod order;
 mod process;
 mod qemu;
 mod qmp;
+mod released;
 mod root;
 mod seed;
 mod spec;
@@ -101,18 +104,23 @@ pub use driver::{
     Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
     StopError,
 };
-pub use equipment::{Equipment, GuestFacts, TunnelEnd};
 pub use fake::{FakeDriver, FakeScript};
+pub use guest::{GuestFacts, TunnelEnd};
 pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
+pub use launch::{Disk, Kernel, Launch, NetworkCard};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};
 pub use spec::{
-    BaseDisk, Boot, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LaunchSpec, LazyBase, MEMORY_MIB_MIN,
-    PORTS_MAX, PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile, SpecError,
-    USER_DATA_BYTES_MAX, VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
+    BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase, MEMORY_MIB_MIN, PORTS_MAX,
+    PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile, SpecError, USER_DATA_BYTES_MAX,
+    VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
 };
+
+// Forms of a launch in releases 0.1.0 and 0.2.0.
+#[allow(deprecated)]
+pub use released::{Boot, Equipment, LaunchSpec};
 
 // Name of release 0.1.0.
 #[doc(hidden)]

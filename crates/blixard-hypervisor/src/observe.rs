@@ -20,10 +20,10 @@ pub(crate) fn observe(folder: &Folder, id: &str, is_locked: bool) -> Option<Obse
     if !folder.exists() {
         return None;
     }
-    let (name, epoch, run, restarts, result) = match folder.spec() {
-        Ok(Some(spec)) => {
-            let result = state(folder, spec.epoch, spec.run, is_locked);
-            (spec.name, spec.epoch, spec.run, spec.restarts, result)
+    let (name, epoch, run, restarts, result) = match folder.launch() {
+        Ok(Some(launch)) => {
+            let result = state(folder, launch.epoch, launch.run, is_locked);
+            (launch.name, launch.epoch, launch.run, launch.restarts, result)
         }
         // The disk is created after the first record, so this record was lost. The disk may still be intact, and a vm
         // without a record would be removed.

@@ -1,8 +1,8 @@
 //! Decides whether a launch order is current. All drivers share these rules.
 
 use crate::driver::LaunchError;
+use crate::launch::Launch;
 use crate::observed::{ObservedVm, VmState};
-use crate::spec::LaunchSpec;
 
 /// Result of comparing a launch order with the observed state of its vm.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,14 +17,14 @@ pub(crate) enum LaunchCheck {
 
 /// Compares a launch order with the observed state. Epoch and run only rise, so an order with lower numbers is out of
 /// date.
-pub(crate) fn check_launch(seen: &ObservedVm, spec: &LaunchSpec) -> Result<LaunchCheck, LaunchError> {
+pub(crate) fn check_launch(seen: &ObservedVm, launch: &Launch) -> Result<LaunchCheck, LaunchError> {
     let (epoch, run) = (seen.epoch, seen.run);
-    let is_same = (epoch, run) == (spec.epoch, spec.run);
+    let is_same = (epoch, run) == (launch.epoch, launch.run);
     match &seen.state {
         VmState::Damaged { detail } => Err(LaunchError::Unsuitable {
             detail: format!("a record of the vm is damaged ({detail}); delete the vm and create it anew"),
         }),
-        _ if (epoch, run) > (spec.epoch, spec.run) => Err(LaunchError::Stale { epoch, run }),
+        _ if (epoch, run) > (launch.epoch, launch.run) => Err(LaunchError::Stale { epoch, run }),
         VmState::Running(_) if is_same => Ok(LaunchCheck::RunsAlready),
         VmState::Starting if is_same => Ok(LaunchCheck::Starting),
         VmState::Running(_) | VmState::Starting => Err(LaunchError::AnotherRun { epoch, run }),

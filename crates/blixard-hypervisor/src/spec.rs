@@ -1,4 +1,4 @@
-//! Description of a vm to launch: plain data, validated before a driver uses it.
+//! Parts of a [`Launch`](crate::Launch) that records on disk also contain, and the limits of a launch.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ pub const VM_ID_CHARS_MAX: usize = 64;
 pub const VCPUS_MAX: u32 = 240;
 /// Minimum memory of a vm. Current Linux kernels cannot unpack themselves in less.
 pub const MEMORY_MIB_MIN: u64 = 32;
-/// Maximum length of the kernel command line in a spec. Linux on x86 accepts 2048 bytes (COMMAND_LINE_SIZE); the driver
+/// Maximum length of the kernel command line of a launch. Linux on x86 accepts 2048 bytes (COMMAND_LINE_SIZE); the driver
 /// appends its own arguments in the rest.
 pub const CMDLINE_BYTES_MAX: usize = 1792;
 /// Maximum number of forwarded ports. Each needs a listening socket in the hypervisor, whose descriptors are limited.
@@ -26,57 +26,6 @@ pub const SSH_KEYS_BYTES_MAX: usize = 128 * 1024;
 pub const SEED_FILES_BYTES_MAX: usize = 256 * 1024;
 /// Maximum disk size: 64 TiB. The level-one table of such a qcow2 image takes 1 MiB with clusters of 64 KiB.
 pub const DISK_BYTES_MAX: u64 = 64 << 40;
-
-/// Complete description of one run of a vm.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LaunchSpec {
-    /// The vm's id, also the name of its folder: 1 to 64 of `0-9`, `a-f` and `-`.
-    pub vm: String,
-    /// Name that users gave the vm. It is only displayed; lookups use the id.
-    pub name: String,
-    /// Number of the vm's placement; rises with each new placement.
-    pub epoch: u64,
-    /// Number of the start within an epoch; rises with each start that a user requests.
-    pub run: u64,
-    /// Number of restarts of this run after it had ended. The driver records it and [`list`](crate::Driver::list)
-    /// returns it.
-    pub restarts: u32,
-    /// Virtual processors.
-    pub vcpus: u32,
-    /// Memory of the guest in MiB. The hypervisor needs some more for itself.
-    pub memory_mib: u64,
-    /// Kernel or disk that the guest boots from.
-    pub boot: Boot,
-    /// Size of the vm's own disk in bytes, at least the size of its base. If absent, the disk has the size of its base,
-    /// and a vm without a base has no disk. An existing disk can grow, but not shrink.
-    pub disk_bytes: Option<u64>,
-    /// First-boot configuration for cloud-init, offered as a second, read-only disk.
-    pub seed: Option<Seed>,
-    /// Ports of this host that are forwarded to the guest.
-    pub publish: Vec<PortForward>,
-    /// Hardware address of the guest's network card.
-    pub mac: [u8; 6],
-}
-
-/// Boot source of a guest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Boot {
-    /// Linux kernel started directly, without firmware or boot loader.
-    Kernel {
-        /// The kernel (see [`inspect_kernel`](crate::inspect_kernel)).
-        kernel: PathBuf,
-        /// The initial ramdisk, when the kernel needs one.
-        initrd: Option<PathBuf>,
-        /// Kernel arguments. The driver adds a console and the arguments that the machine needs, unless they are set
-        /// here.
-        cmdline: String,
-        /// Base image of the vm's disk, if it has one.
-        root: Option<BaseDisk>,
-    },
-    /// Disk with its own boot loader.
-    Disk(BaseDisk),
-}
 
 /// Disk image that is only read. The vm writes to an overlay on top of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,7 +141,7 @@ impl Protocol {
     }
 }
 
-/// Error in a spec that no host could run.
+/// Error in a launch that no host could run.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct SpecError {
@@ -207,84 +156,8 @@ pub fn is_vm_id(vm: &str) -> bool {
     (1..=VM_ID_CHARS_MAX).contains(&vm.len()) && vm.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f' | b'-'))
 }
 
-impl LaunchSpec {
-    /// Checks everything that does not depend on the host.
-    pub fn validate(&self) -> Result<(), SpecError> {
-        ensure(is_vm_id(&self.vm), "vm", || {
-            format!("`{}` is not 1 to {VM_ID_CHARS_MAX} characters of 0-9, a-f and -", self.vm.escape_debug())
-        })?;
-        ensure(
-            !self.name.is_empty() && self.name.len() <= 255 && !self.name.chars().any(char::is_control),
-            "name",
-            || "must have 1 to 255 bytes and no control characters".into(),
-        )?;
-        ensure((1..=VCPUS_MAX).contains(&self.vcpus), "vcpus", || {
-            format!("{} is not between 1 and {VCPUS_MAX}", self.vcpus)
-        })?;
-        ensure(self.memory_mib >= MEMORY_MIB_MIN, "memory_mib", || {
-            format!("{} MiB is less than the {MEMORY_MIB_MIN} MiB that any guest needs", self.memory_mib)
-        })?;
-        if let Some(bytes) = self.disk_bytes {
-            ensure((1..=DISK_BYTES_MAX).contains(&bytes), "disk_bytes", || {
-                format!("{bytes} is not between 1 and {DISK_BYTES_MAX}")
-            })?;
-        }
-        ensure(self.mac[0] & 1 == 0, "mac", || {
-            "is a group address: the lowest bit of its first byte must be 0".into()
-        })?;
-        self.boot.validate()?;
-        if let Some(seed) = &self.seed {
-            seed.validate()?;
-        }
-        ensure(self.publish.len() <= PORTS_MAX, "publish", || {
-            format!("{} ports are more than the {PORTS_MAX} that are allowed", self.publish.len())
-        })?;
-        for (index, port) in self.publish.iter().enumerate() {
-            ensure(port.host_port != 0 && port.guest_port != 0, "publish", || format!("{port}: port 0 is not a port"))?;
-            ensure(port.host_addr.is_ipv4(), "publish", || {
-                format!("{port}: QEMU's user network listens on IPv4 addresses only; name one")
-            })?;
-            let twice = self.publish[..index].iter().any(|other| {
-                (other.host_addr, other.host_port, other.protocol) == (port.host_addr, port.host_port, port.protocol)
-            });
-            ensure(!twice, "publish", || format!("{port} is named twice"))?;
-        }
-        Ok(())
-    }
-}
-
-impl Boot {
-    /// Returns the base image of the vm's disk, if there is one.
-    pub fn base(&self) -> Option<&BaseDisk> {
-        match self {
-            Boot::Kernel { root, .. } => root.as_ref(),
-            Boot::Disk(base) => Some(base),
-        }
-    }
-
-    fn validate(&self) -> Result<(), SpecError> {
-        let mut paths = vec![];
-        if let Boot::Kernel { kernel, initrd, cmdline, .. } = self {
-            paths.push(kernel);
-            paths.extend(initrd);
-            ensure(cmdline.len() <= CMDLINE_BYTES_MAX, "cmdline", || {
-                format!("{} bytes are more than the {CMDLINE_BYTES_MAX} that are allowed", cmdline.len())
-            })?;
-            ensure(!cmdline.chars().any(char::is_control), "cmdline", || "must not have control characters".into())?;
-        }
-        paths.extend(self.base().map(|base| &base.path));
-        paths.extend(self.base().and_then(|base| base.lazy.as_ref()).map(|lazy| &lazy.server));
-        for path in paths {
-            // The hypervisor runs in another folder, where a relative path would name another file.
-            ensure(path.is_absolute(), "boot", || format!("{} is not an absolute path", path.display()))?;
-            ensure(path.to_str().is_some(), "boot", || format!("{} is not valid UTF-8", path.display()))?;
-        }
-        Ok(())
-    }
-}
-
 impl Seed {
-    fn validate(&self) -> Result<(), SpecError> {
+    pub(crate) fn validate(&self) -> Result<(), SpecError> {
         let is_label = |label: &str| {
             (1..=63).contains(&label.len())
                 && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
@@ -321,78 +194,6 @@ impl Seed {
     }
 }
 
-fn ensure(holds: bool, field: &'static str, problem: impl FnOnce() -> String) -> Result<(), SpecError> {
+pub(crate) fn ensure(holds: bool, field: &'static str, problem: impl FnOnce() -> String) -> Result<(), SpecError> {
     if holds { Ok(()) } else { Err(SpecError { field, problem: problem() }) }
-}
-
-#[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-
-    /// Returns a valid spec, which tests then modify.
-    pub(crate) fn sample() -> LaunchSpec {
-        LaunchSpec {
-            vm: "0f1e2d3c-0000-4000-8000-000000000001".into(),
-            name: "web".into(),
-            epoch: 3,
-            run: 2,
-            restarts: 0,
-            vcpus: 2,
-            memory_mib: 256,
-            boot: Boot::Kernel {
-                kernel: "/images/vmlinuz".into(),
-                initrd: Some("/images/initrd.gz".into()),
-                cmdline: "quiet".into(),
-                root: None,
-            },
-            disk_bytes: None,
-            seed: None,
-            publish: vec![],
-            mac: [0x52, 0x54, 0, 1, 2, 3],
-        }
-    }
-
-    fn refused(field: &str, change: impl FnOnce(&mut LaunchSpec)) {
-        let mut spec = sample();
-        change(&mut spec);
-        assert_eq!(spec.validate().expect_err("must be refused").field, field);
-    }
-
-    #[test]
-    fn each_invalid_field_is_named() {
-        assert_eq!(sample().validate(), Ok(()));
-        for vm in ["", "..", "a/b", "A", "web", &"a".repeat(65)] {
-            refused("vm", |spec| spec.vm = vm.into());
-        }
-        refused("name", |spec| spec.name = "a\nb".into());
-        refused("vcpus", |spec| spec.vcpus = 0);
-        refused("memory_mib", |spec| spec.memory_mib = 1);
-        refused("disk_bytes", |spec| spec.disk_bytes = Some(0));
-        refused("mac", |spec| spec.mac[0] = 1);
-        refused("boot", |spec| {
-            spec.boot = Boot::Disk(BaseDisk { path: "relative.img".into(), format: DiskFormat::Raw, lazy: None });
-        });
-        refused("boot", |spec| {
-            let lazy = Some(LazyBase { server: "relative".into(), virtual_bytes: 1, patience_s: 1 });
-            spec.boot = Boot::Disk(BaseDisk { path: "/image".into(), format: DiskFormat::Raw, lazy });
-        });
-        refused("cmdline", |spec| {
-            let Boot::Kernel { cmdline, .. } = &mut spec.boot else { return };
-            *cmdline = "a\nb".into();
-        });
-        let port =
-            PortForward { host_addr: [127, 0, 0, 1].into(), host_port: 8080, guest_port: 80, protocol: Protocol::Tcp };
-        refused("publish", |spec| spec.publish = vec![PortForward { host_port: 0, ..port }]);
-        refused("publish", |spec| spec.publish = vec![port, PortForward { guest_port: 81, ..port }]);
-        refused("publish", |spec| {
-            spec.publish = vec![PortForward { host_addr: std::net::Ipv6Addr::LOCALHOST.into(), ..port }]
-        });
-        let seed =
-            Seed { hostname: "web".into(), user_data: None, ssh_keys: vec![], instance_id: "i".into(), files: vec![] };
-        refused("seed.hostname", |spec| spec.seed = Some(Seed { hostname: "-web".into(), ..seed.clone() }));
-        refused("seed.ssh_keys", |spec| spec.seed = Some(Seed { ssh_keys: vec!["a\nb".into()], ..seed.clone() }));
-        refused("seed.user_data", |spec| {
-            spec.seed = Some(Seed { user_data: Some("x".repeat(USER_DATA_BYTES_MAX + 1)), ..seed.clone() });
-        });
-    }
 }

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 
+use crate::launch::Launch;
 use crate::observed::Limits;
-use crate::spec::LaunchSpec;
 
 /// Memory that QEMU needs besides the guest's: translated code, devices, queues, and the guard. The measured value is
 /// 90 MiB, and an emulated guest with a disk may take 80 more. The reserve is large, because a guest must never be
@@ -34,12 +34,12 @@ const NODE_GROUP: &str = "node";
 const MOVE_PASSES_MAX: usize = 10;
 
 /// Creates the vm's group with its limits, or returns the reason why there is none.
-pub(crate) fn create(parent: Option<&Path>, spec: &LaunchSpec) -> Result<PathBuf, String> {
+pub(crate) fn create(parent: Option<&Path>, launch: &Launch) -> Result<PathBuf, String> {
     let parent = match parent {
         Some(parent) => parent.to_owned(),
         None => delegated_parent()?,
     };
-    create_below(&parent, spec)
+    create_below(&parent, launch)
 }
 
 /// Fails with the reason when limits cannot be set below this group.
@@ -87,9 +87,9 @@ fn move_processes_down(group: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn create_below(parent: &Path, spec: &LaunchSpec) -> Result<PathBuf, String> {
+fn create_below(parent: &Path, launch: &Launch) -> Result<PathBuf, String> {
     enable_controllers(parent)?;
-    let path = parent.join(group_name(&spec.vm));
+    let path = parent.join(group_name(&launch.vm));
     match fs::create_dir(&path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             return Err(format!("create the group {}: {error}", path.display()));
@@ -97,20 +97,20 @@ fn create_below(parent: &Path, spec: &LaunchSpec) -> Result<PathBuf, String> {
         _ => {}
     }
 
-    let memory_mib = spec.memory_mib + OVERHEAD_MIB + spec.memory_mib / PAGE_TABLES_PART;
+    let memory_mib = launch.memory_mib + OVERHEAD_MIB + launch.memory_mib / PAGE_TABLES_PART;
     fs::write(path.join("memory.max"), (memory_mib << 20).to_string())
         .map_err(|error| format!("limit memory: {error}"))?;
     // One more processor than the guest has, for its devices.
-    let processors = u64::from(spec.vcpus) + 1;
+    let processors = u64::from(launch.vcpus) + 1;
     fs::write(path.join("cpu.max"), format!("{} {PERIOD_US}", processors * PERIOD_US))
         .map_err(|error| format!("limit processors: {error}"))?;
     Ok(path)
 }
 
 /// Sets the limits of a VM's group again if it exists and has lost them.
-pub(super) fn restore(group: &Path, spec: &LaunchSpec) -> Result<(), String> {
+pub(super) fn restore(group: &Path, launch: &Launch) -> Result<(), String> {
     match group.parent() {
-        Some(parent) if group.exists() && read_limits(group).is_err() => create_below(parent, spec).map(drop),
+        Some(parent) if group.exists() && read_limits(group).is_err() => create_below(parent, launch).map(drop),
         _ => Ok(()),
     }
 }
@@ -235,21 +235,21 @@ fn is_delegated(group: &Path) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::spec::tests::sample;
+    use crate::launch::tests::sample;
 
     #[test]
     fn a_new_group_has_its_limits() {
         let parent = tempfile::tempdir().unwrap();
         fs::write(parent.path().join("cgroup.controllers"), "cpuset cpu io memory pids\n").unwrap();
-        let spec = sample();
+        let launch = sample();
         for _ in 0..2 {
-            let group = create_below(parent.path(), &spec).unwrap();
+            let group = create_below(parent.path(), &launch).unwrap();
             let read = |file: &str| fs::read_to_string(group.join(file)).unwrap();
             assert_eq!(read("memory.max"), (513_u64 << 20).to_string());
             assert_eq!(read("cpu.max"), "300000 100000");
             assert_eq!(read_limits(&group), Ok(Limits { memory_mib: 513, processors: 3 }));
         }
-        let group = create_below(parent.path(), &spec).unwrap();
+        let group = create_below(parent.path(), &launch).unwrap();
         fs::write(group.join("memory.max"), "max\n").unwrap();
         assert!(read_limits(&group).unwrap_err().contains("does not limit memory"));
         assert!(limits_of(std::process::id(), &group).unwrap_err().contains("not in its control group"));
@@ -260,17 +260,17 @@ mod tests {
     fn only_lost_limits_of_existing_groups_are_restored() {
         let parent = tempfile::tempdir().unwrap();
         fs::write(parent.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
-        let (spec, group) = (sample(), parent.path().join(group_name(&sample().vm)));
-        restore(&group, &spec).unwrap();
+        let (launch, group) = (sample(), parent.path().join(group_name(&sample().vm)));
+        restore(&group, &launch).unwrap();
         assert!(!group.exists(), "a VM that does not run got a group");
 
         fs::create_dir(&group).unwrap();
-        restore(&group, &spec).unwrap();
+        restore(&group, &launch).unwrap();
         assert_eq!(read_limits(&group), Ok(Limits { memory_mib: 513, processors: 3 }));
 
         // While a guest grows, its limits are higher than its recorded size.
-        create_below(parent.path(), &LaunchSpec { vcpus: 4, ..sample() }).unwrap();
-        restore(&group, &spec).unwrap();
+        create_below(parent.path(), &Launch { vcpus: 4, ..sample() }).unwrap();
+        restore(&group, &launch).unwrap();
         assert_eq!(read_limits(&group).unwrap().processors, 5);
     }
 
@@ -279,7 +279,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         fs::write(parent.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
         let memory_mib = 256 * 1024;
-        let group = create_below(parent.path(), &LaunchSpec { memory_mib, ..sample() }).unwrap();
+        let group = create_below(parent.path(), &Launch { memory_mib, ..sample() }).unwrap();
         let limit_mib = read_limits(&group).unwrap().memory_mib;
         // 8 bytes for each page, in two sets of tables, and QEMU's own memory.
         assert!(limit_mib >= memory_mib + 2 * memory_mib / 512 + 90, "{limit_mib} MiB");

@@ -100,11 +100,11 @@ pub fn limits_advice() -> &'static str {
 pub fn restore_limits(root: &Path) -> Result<(), String> {
     // A new node has no such folder. The driver reports folders and records that cannot be read.
     let folders = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| Folder::new(entry.path()));
-    let limited = folders.filter_map(|folder| Some((folder.plan().ok()??.group.ok()?, folder.spec().ok()??)));
+    let limited = folders.filter_map(|folder| Some((folder.plan().ok()??.group.ok()?, folder.launch().ok()??)));
 
     let mut restored = Ok(());
-    for (group, spec) in limited {
-        restored = restored.and(cgroup::restore(&group, &spec));
+    for (group, launch) in limited {
+        restored = restored.and(cgroup::restore(&group, &launch));
     }
     restored
 }

@@ -8,24 +8,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use super::machine::{MICROVM, Q35};
 use crate::process;
+use crate::qmp::commands::{QmpCapabilities, QueryMachines, QueryQmpSchema, Quit};
+use crate::qmp::{Request, answer_in};
 
 /// Time limit for the answers. They take up to 100 ms on an idle host.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Commands for QEMU's monitor. Each answer has the id of its command.
-const QUERIES: &str = concat!(
-    r#"{"execute":"qmp_capabilities"}"#,
-    r#"{"execute":"query-machines","id":"machines"}"#,
-    r#"{"execute":"query-qmp-schema","id":"schema"}"#,
-    r#"{"execute":"quit"}"#,
-);
 
 /// Features that only some QEMU builds have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Features {
     program: Program,
+    /// Newest version of the standard PC, such as `pc-q35-10.0`.
+    pub(super) pc_type: String,
     /// True when it has the `microvm` machine, which boots without firmware.
     pub(super) has_microvm: bool,
     /// True when it can switch the disk of a running guest to another base.
@@ -58,32 +55,38 @@ impl Features {
         if let Some(known) = known.filter(|known| known.program == program) {
             return Ok(known);
         }
+
         let mut command: Vec<OsString> = vec![path.into()];
         command.extend(
             ["-machine", "none", "-nodefaults", "-no-user-config", "-display", "none", "-qmp", "stdio"].map(Into::into),
         );
-        let output = process::run_tool(&command, QUERIES.as_bytes(), ANSWER_TIMEOUT)?;
-        let answers: Vec<Value> =
-            serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().map_while(Result::ok).collect();
-        read(program, &answers).ok_or_else(|| {
+        let requests = [
+            Request::new(&QmpCapabilities {}),
+            Request::named(&QueryMachines {}),
+            Request::named(&QueryQmpSchema {}),
+            Request::new(&Quit {}),
+        ];
+        let input: String = requests.iter().map(Request::line).collect();
+        let output = process::run_tool(&command, input.as_bytes(), ANSWER_TIMEOUT)?;
+
+        read(program, &output.stdout).ok_or_else(|| {
             let stderr = if output.stderr.is_empty() { "it printed no error".to_owned() } else { output.stderr };
             io::Error::other(format!("{} does not list its features: {stderr}", path.display()))
         })
     }
 }
 
-fn read(program: Program, answers: &[Value]) -> Option<Features> {
-    let answer = |id: &str| answers.iter().find(|answer| answer["id"] == id)?["return"].as_array();
-    let (machines, schema) = (answer("machines")?, answer("schema")?);
-    let has_member = |entry: &Value, name: &str| {
-        entry["members"].as_array().is_some_and(|members| members.iter().any(|member| member["name"] == name))
-    };
+fn read(program: Program, output: &[u8]) -> Option<Features> {
+    let (machines, schema) = (answer_in::<QueryMachines>(output)?, answer_in::<QueryQmpSchema>(output)?);
+    let newest_pc = machines.iter().find(|machine| machine.alias.as_deref() == Some(Q35));
+    let mut members = schema.iter().flat_map(|entry| &entry.members);
     Some(Features {
         program,
-        has_microvm: machines.iter().any(|machine| machine["name"] == "microvm"),
-        can_reopen: schema.iter().any(|entry| entry["name"] == "blockdev-reopen"),
-        has_open_timeout: schema.iter().any(|entry| has_member(entry, "open-timeout")),
-        has_vnc: schema.iter().any(|entry| entry["name"] == "query-vnc"),
+        pc_type: newest_pc.map_or(Q35, |machine| &machine.name).to_owned(),
+        has_microvm: machines.iter().any(|machine| machine.name == MICROVM),
+        can_reopen: schema.iter().any(|entry| entry.name == "blockdev-reopen"),
+        has_open_timeout: members.any(|member| member.name.as_deref() == Some("open-timeout")),
+        has_vnc: schema.iter().any(|entry| entry.name == "query-vnc"),
     })
 }
 
@@ -98,20 +101,24 @@ mod tests {
     fn features_are_read_from_the_answers() {
         let program = || Program { path: "/bin/qemu".into(), inode: 1, changed_s: 2 };
         let answers = |machine: &str, command: &str, member: &str| {
-            vec![
+            let lines = [
                 json!({ "QMP": { "version": {} } }),
                 json!({ "return": {} }),
-                json!({ "return": [{ "name": "q35" }, { "name": machine }], "id": "machines" }),
+                json!({ "return": [
+                    { "name": "pc-q35-9.2" }, { "name": "pc-q35-10.0", "alias": "q35" }, { "name": machine },
+                ], "id": "query-machines" }),
                 json!({ "return": [
                     { "name": command, "meta-type": "command" },
                     { "name": "297", "meta-type": "object", "members": [{ "name": member }] },
-                ], "id": "schema" }),
-            ]
+                ], "id": "query-qmp-schema" }),
+            ];
+            lines.map(|line| format!("{line}\r\n")).concat().into_bytes()
         };
         let new = read(program(), &answers("microvm", "blockdev-reopen", "open-timeout")).unwrap();
         assert!(new.has_microvm && new.can_reopen && new.has_open_timeout);
+        assert_eq!(new.pc_type, "pc-q35-10.0");
         let old = read(program(), &answers("pc", "x-blockdev-reopen", "reconnect-delay")).unwrap();
         assert!(!old.has_microvm && !old.can_reopen && !old.has_open_timeout);
-        assert_eq!(read(program(), &[json!({ "QMP": {} })]), None);
+        assert_eq!(read(program(), br#"{"QMP": {}}"#), None);
     }
 }

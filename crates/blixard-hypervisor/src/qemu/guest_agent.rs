@@ -3,10 +3,11 @@
 use std::io;
 
 use data_encoding::BASE64;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::equipment::GuestFacts;
+use crate::guest::GuestFacts;
 use crate::qmp::Session;
+use crate::qmp::agent::{GuestFileClose, GuestFileOpen, GuestFileRead, GuestNetworkGetInterfaces, Interface};
 
 /// File in which cloud-init records its stages.
 const STATUS_FILE: &str = "/run/cloud-init/status.json";
@@ -16,43 +17,44 @@ const STATUS_BYTES_MAX: usize = 256 << 10;
 const STAGES: [&str; 4] = ["init-local", "init", "modules-config", "modules-final"];
 
 pub(super) fn facts(agent: &mut Session) -> io::Result<GuestFacts> {
-    let interfaces = agent.execute("guest-network-get-interfaces", json!({}))?;
+    let interfaces = agent.execute(&GuestNetworkGetInterfaces {})?;
     // The guest may have no cloud-init, and the agents of the RHEL family refuse to read files.
     let status = read_status(agent).ok();
     Ok(facts_of(&interfaces, status.as_ref()))
 }
 
 fn read_status(agent: &mut Session) -> io::Result<Value> {
-    let handle = agent.execute("guest-file-open", json!({ "path": STATUS_FILE }))?;
-    let read = agent.execute("guest-file-read", json!({ "handle": handle, "count": STATUS_BYTES_MAX }));
-    agent.execute("guest-file-close", json!({ "handle": handle }))?;
-    let content = BASE64.decode(read?["buf-b64"].as_str().unwrap_or_default().as_bytes()).map_err(io::Error::other)?;
+    let handle = agent.execute(&GuestFileOpen { path: STATUS_FILE })?;
+    let read = agent.execute(&GuestFileRead { handle, count: STATUS_BYTES_MAX });
+    agent.execute(&GuestFileClose { handle })?;
+    let content = BASE64.decode(read?.buf_b64.as_bytes()).map_err(io::Error::other)?;
     Ok(serde_json::from_slice(&content)?)
 }
 
-pub(crate) fn facts_of(interfaces: &Value, status: Option<&Value>) -> GuestFacts {
-    let addresses = items(interfaces).flat_map(|interface| items(&interface["ip-addresses"]));
+pub(crate) fn facts_of(interfaces: &[Interface], status: Option<&Value>) -> GuestFacts {
+    let addresses = interfaces.iter().flat_map(|interface| &interface.ip_addresses);
     let stages = status.map(|status| STAGES.map(|stage| &status["v1"][stage]));
-    let mut errors = stages.into_iter().flatten().flat_map(|stage| items(&stage["errors"]));
+    let mut errors = stages.into_iter().flatten().filter_map(|stage| stage["errors"].as_array()).flatten();
     GuestFacts {
-        addresses: addresses.filter_map(|address| address["ip-address"].as_str()?.parse().ok()).collect(),
+        addresses: addresses.filter_map(|address| address.ip_address.parse().ok()).collect(),
         is_configured: stages.map(|[.., last]| !last["finished"].is_null()),
         configuration_error: errors.find_map(Value::as_str).map(str::to_owned),
         ..GuestFacts::default()
     }
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn the_first_error_is_that_of_the_earliest_stage() {
-        let interfaces = json!([{ "name": "down" }, { "ip-addresses": [{ "ip-address": "10.0.2.15" }, 7] }]);
+        let addresses = json!([{ "ip-address": "10.0.2.15" }, { "ip-address": "fe80::1%4" }]);
+        let interfaces = json!([{ "name": "down" }, { "ip-addresses": addresses }]);
+        let interfaces: Vec<Interface> = serde_json::from_value(interfaces).unwrap();
         let mut status = json!({ "v1": {
             "init": { "errors": ["no such user"], "finished": 4.5 },
             "modules-final": { "errors": ["a script failed"], "finished": null },
@@ -62,6 +64,6 @@ mod tests {
         assert_eq!((facts.is_configured, facts.configuration_error.as_deref()), (Some(false), Some("no such user")));
         status["v1"]["modules-final"]["finished"] = json!(9.5);
         assert_eq!(facts_of(&interfaces, Some(&status)).is_configured, Some(true));
-        assert_eq!(facts_of(&json!("anything"), None), GuestFacts::default());
+        assert_eq!(facts_of(&[], None), GuestFacts::default());
     }
 }

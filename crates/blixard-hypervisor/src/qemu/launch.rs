@@ -10,16 +10,15 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use super::QemuDriver;
 use crate::driver::LaunchError;
-use crate::equipment::Equipment;
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, now_ms};
 use crate::guard::{LAUNCH_TIMEOUT, Report, launch_timeout};
 use crate::identity::ProcessIdentity;
+use crate::launch::Launch;
 use crate::observe::observe;
 use crate::observed::ExitReason;
 use crate::order::{LaunchCheck, check_launch};
 use crate::process;
-use crate::spec::LaunchSpec;
 
 /// Additional time for the guard's report, after the time limit that the guard gives the hypervisor.
 const REPORT_MARGIN: Duration = Duration::from_secs(10);
@@ -32,33 +31,34 @@ const ADOPT_POLL: Duration = Duration::from_millis(20);
 
 impl QemuDriver {
     /// Launches a run. The caller holds the vm's lock.
-    pub(super) fn launch_locked(&self, spec: &LaunchSpec, equipment: &Equipment) -> Result<(), LaunchError> {
+    pub(super) fn launch_locked(&self, launch: &Launch) -> Result<(), LaunchError> {
         let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
         let folder = self
             .root
-            .folder(&spec.vm)
-            .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", spec.vm) })?;
+            .folder(&launch.vm)
+            .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", launch.vm) })?;
         self.reap();
-        if self.is_running_already(&folder, spec)? {
+        if self.is_running_already(&folder, launch)? {
             return Ok(());
         }
         // This needs the record of the last run, which `clear_run` deletes.
         end_leftover(&folder).map_err(|detail| LaunchError::Hypervisor { detail })?;
         folder.create().map_err(context("create the folder of the vm"))?;
-        // The new spec is written first, so that the remaining files of the last run no longer count.
-        folder.write_spec(spec).map_err(context("write spec.json"))?;
+        // The new launch is recorded first, so that the remaining files of the last run no longer count.
+        folder.write_launch(launch).map_err(context("write spec.json"))?;
         folder.clear_run().map_err(context("delete the files of the last run"))?;
-        let result = self.prepare(&folder, spec, equipment).and_then(|()| self.start_guard(&folder, is_lazy(spec)));
+        let result =
+            self.prepare(&folder, launch).and_then(|()| self.start_guard(&folder, launch.lazy_image().is_some()));
         if let Err(error) = &result {
-            self.record_failure(&folder, spec, error);
+            self.record_failure(&folder, launch, error);
         }
         result
     }
 
-    fn is_running_already(&self, folder: &Folder, spec: &LaunchSpec) -> Result<bool, LaunchError> {
+    fn is_running_already(&self, folder: &Folder, launch: &Launch) -> Result<bool, LaunchError> {
         let deadline = Instant::now() + LAUNCH_TIMEOUT;
-        while let Some(seen) = observe(folder, &spec.vm, true).map(|seen| seen.vm) {
-            match check_launch(&seen, spec)? {
+        while let Some(seen) = observe(folder, &launch.vm, true).map(|seen| seen.vm) {
+            match check_launch(&seen, launch)? {
                 LaunchCheck::RunsAlready => return Ok(true),
                 LaunchCheck::MayStart => return Ok(false),
                 // An earlier process started this launch, and its guard will soon record the result.
@@ -96,8 +96,9 @@ impl QemuDriver {
     }
 
     /// Records the reason of a failed launch, unless the guard has done so.
-    fn record_failure(&self, folder: &Folder, spec: &LaunchSpec, error: &LaunchError) {
-        let is_recorded = matches!(folder.exit(), Ok(Some(exit)) if (exit.epoch, exit.run) == (spec.epoch, spec.run));
+    fn record_failure(&self, folder: &Folder, launch: &Launch, error: &LaunchError) {
+        let is_recorded =
+            matches!(folder.exit(), Ok(Some(exit)) if (exit.epoch, exit.run) == (launch.epoch, launch.run));
         if !is_recorded {
             let mut detail = error.to_string();
             if let Some(source) = std::error::Error::source(error) {
@@ -105,13 +106,9 @@ impl QemuDriver {
             }
             let reason = ExitReason::LaunchFailed { detail };
             // A failed write is ignored, because the caller gets the error anyway.
-            let _ = folder.write_exit(&ExitRecord::new(spec.epoch, spec.run, reason, now_ms(), 0));
+            let _ = folder.write_exit(&ExitRecord::new(launch.epoch, launch.run, reason, now_ms(), 0));
         }
     }
-}
-
-fn is_lazy(spec: &LaunchSpec) -> bool {
-    spec.boot.base().is_some_and(|base| base.lazy.is_some())
 }
 
 /// Ends the hypervisor of the last run if it is still alive. The kernel kills it when its guard dies, but that can take

@@ -8,17 +8,18 @@ use std::os::unix::net::UnixStream;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use serde_json::json;
-
-use super::argv::{AGENT_CHARDEV, DISK_NODE, forward_rule};
+use super::argv::{AGENT_CHARDEV, forward_rule};
+use super::drives::disk_node;
 use super::launch::cannot_publish;
 use super::{QemuDriver, guest_agent};
 use crate::driver::GuestError;
-use crate::equipment::{GuestFacts, TunnelEnd};
 use crate::folder::{AGENT_SOCKET, Folder, MONITOR_SOCKET};
+use crate::guest::{GuestFacts, TunnelEnd};
+use crate::launch::Launch;
 use crate::observed::VmState;
 use crate::qmp::Session;
-use crate::spec::{LaunchSpec, PortForward, Protocol};
+use crate::qmp::commands::{AddClient, BlockResize, Getfd, QueryChardev, QueryStatus, QueryVncServers};
+use crate::spec::{PortForward, Protocol};
 
 /// Time limit of a session with the monitor. It takes milliseconds, but other sessions may be ahead of it.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(8);
@@ -39,11 +40,11 @@ impl QemuDriver {
             TunnelEnd::Port(port) => Ok(connect_to_port(&mut monitor, port)?.into()),
             TunnelEnd::Screen => {
                 let (ours, theirs) = UnixStream::pair()?;
-                if !monitor.execute("query-vnc-servers", json!({})).is_ok_and(|servers| servers[0].is_object()) {
+                if !monitor.execute(&QueryVncServers {}).is_ok_and(|servers| !servers.is_empty()) {
                     return Err(GuestError::NeedsRestart("the vm was started without a screen"));
                 }
-                monitor.pass("viewer", theirs.as_fd())?;
-                monitor.execute("add_client", json!({ "protocol": "vnc", "fdname": "viewer" }))?;
+                monitor.execute_with_fd(&Getfd { fdname: "viewer" }, theirs.as_fd())?;
+                monitor.execute(&AddClient { protocol: "vnc", fdname: "viewer" })?;
                 Ok(ours.into())
             }
         }
@@ -52,11 +53,11 @@ impl QemuDriver {
     pub(super) fn ask_guest(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
         let folder = self.running(vm)?;
         let Some(mut agent) = agent(&folder)? else { return Ok(None) };
-        let spec = recorded_spec(&folder)?;
-        Ok(Some(GuestFacts { vcpus: spec.vcpus, memory_mib: spec.memory_mib, ..guest_agent::facts(&mut agent)? }))
+        let launch = recorded_launch(&folder)?;
+        Ok(Some(GuestFacts { vcpus: launch.vcpus, memory_mib: launch.memory_mib, ..guest_agent::facts(&mut agent)? }))
     }
 
-    /// Changes a running vm step by step. The recorded spec follows each step, so that a repeated call skips it.
+    /// Changes the first disk and card step by step. The recorded launch follows each step, so that a repeated call skips it.
     pub(super) fn adjust_running(
         &self,
         vm: &str,
@@ -66,28 +67,28 @@ impl QemuDriver {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = self.running(vm)?;
-        let mut spec = recorded_spec(&folder)?;
+        let mut launch = recorded_launch(&folder)?;
         let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {
             of.iter().filter(|port| !from.contains(port)).copied().collect()
         };
-        let (removed, added) = (missing(&spec.publish, publish), missing(publish, &spec.publish));
-        let larger = disk_bytes.filter(|_| disk_bytes > spec.disk_bytes);
+        let published = &launch.network_cards[0].publish;
+        let (removed, added) = (missing(published, publish), missing(publish, published));
+        let larger = disk_bytes.filter(|_| disk_bytes > launch.disks.first().and_then(|disk| disk.bytes));
         if removed.is_empty() && added.is_empty() && larger.is_none() {
             return Ok(());
         }
+
         let mut monitor = monitor(&folder)?;
         for port in removed {
             unpublish(&mut monitor, &port)?;
-            spec.publish.retain(|known| *known != port);
-            folder.write_spec(&spec)?;
+            launch.network_cards[0].publish.retain(|known| *known != port);
+            folder.write_launch(&launch)?;
         }
         if let Some(bytes) = larger {
-            if spec.disk_bytes.is_none() && spec.boot.base().is_none() {
-                return Err(GuestError::NeedsRestart("the vm was started without a disk"));
-            }
-            monitor.execute("block_resize", json!({ "node-name": DISK_NODE, "size": bytes }))?;
-            spec.disk_bytes = Some(bytes);
-            folder.write_spec(&spec)?;
+            let disk = launch.disks.first_mut().ok_or(GuestError::NeedsRestart("the vm was started without a disk"))?;
+            monitor.execute(&BlockResize { node_name: disk_node(0), size: bytes })?;
+            disk.bytes = Some(bytes);
+            folder.write_launch(&launch)?;
         }
         for port in added {
             // An earlier call may have ended between the change and its record.
@@ -95,23 +96,22 @@ impl QemuDriver {
             if !try_publish(&mut monitor, &port)? {
                 return Err(io::Error::other(cannot_publish(&port.to_string())).into());
             }
-            spec.publish.push(port);
-            folder.write_spec(&spec)?;
+            launch.network_cards[0].publish.push(port);
+            folder.write_launch(&launch)?;
         }
         Ok(())
     }
 }
 
-pub(super) fn recorded_spec(folder: &Folder) -> Result<LaunchSpec, GuestError> {
-    folder.spec().map_err(io::Error::other)?.ok_or(GuestError::NotRunning)
+pub(super) fn recorded_launch(folder: &Folder) -> Result<Launch, GuestError> {
+    folder.launch().map_err(io::Error::other)?.ok_or(GuestError::NotRunning)
 }
 
 /// Begins a session with the guest's agent, if one runs.
 pub(super) fn agent(folder: &Folder) -> Result<Option<Session>, GuestError> {
     // QEMU does not read from the channel before the guest has opened it, so connections would pile up.
-    let channels = monitor(folder)?.execute("query-chardev", json!({}))?;
-    let mut channels = channels.as_array().into_iter().flatten();
-    if !channels.any(|channel| channel["label"] == AGENT_CHARDEV && channel["frontend-open"] == true) {
+    let channels = monitor(folder)?.execute(&QueryChardev {})?;
+    if !channels.iter().any(|channel| channel.label == AGENT_CHARDEV && channel.frontend_open) {
         return Ok(None);
     }
     Ok(Some(Session::agent(folder.connect(AGENT_SOCKET)?, AGENT_TIMEOUT, random() as u32)?))
@@ -152,7 +152,7 @@ fn connect_to_port(monitor: &mut Session, guest_port: u16) -> io::Result<TcpStre
         // QEMU must accept the connection before it closes the listening socket. Each answer takes a turn of its main
         // loop, and the second of these turns has certainly begun after the handshake.
         for _ in 0..2 {
-            monitor.execute("query-status", json!({}))?;
+            monitor.execute(&QueryStatus {})?;
         }
         unpublish(monitor, &port)?;
         let stream = stream?;

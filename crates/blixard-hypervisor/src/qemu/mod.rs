@@ -1,11 +1,14 @@
 //! QEMU driver: prepares a vm's folder, starts a guard for it, and finds the guards of earlier processes.
 
 mod argv;
+mod drives;
 mod features;
 mod growth;
 pub(crate) mod guest_agent;
+mod hotplug;
 mod launch;
 mod live;
+mod machine;
 mod prepare;
 mod uefi;
 
@@ -25,16 +28,18 @@ use crate::driver::{
     Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
     StopError,
 };
-use crate::equipment::{Equipment, GuestFacts, TunnelEnd};
 use crate::folder::{CONSOLE_SOCKET, Folder, GuardRecord, read_record, write_record};
 use crate::guard;
+use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
 use crate::identity::ProcessIdentity;
+use crate::launch::Launch;
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
 use crate::observed::{Halt, ObservedVm, VmState};
+use crate::released::deprecated_launch_methods;
 use crate::root::Root;
-use crate::spec::{LaunchSpec, PortForward};
+use crate::spec::PortForward;
 use features::Features;
 
 /// Time for a guard to record the exit after a kill order. After that the guard is killed.
@@ -236,15 +241,13 @@ fn end_unrecorded(folder: &Folder) -> io::Result<()> {
 }
 
 impl Driver for QemuDriver {
-    fn launch(&self, spec: &LaunchSpec) -> Result<(), LaunchError> {
-        self.launch_with(spec, &Equipment::default())
-    }
+    deprecated_launch_methods!();
 
-    fn launch_with(&self, spec: &LaunchSpec, equipment: &Equipment) -> Result<(), LaunchError> {
-        spec.validate()?;
-        let vm_lock = self.root.vm_lock(&spec.vm);
+    fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
+        launch.validate()?;
+        let vm_lock = self.root.vm_lock(&launch.vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let result = self.launch_locked(spec, equipment);
+        let result = self.launch_locked(launch);
         self.wake();
         result
     }

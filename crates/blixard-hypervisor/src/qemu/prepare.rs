@@ -1,77 +1,76 @@
-//! Prepares a vm's folder for a run: its disk, its seed disk, and the guard's plan.
+//! Prepares a vm's folder for a run: its disk, its seed disk, its machine record, and the guard's plan.
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use super::argv::{self, Host};
-use super::growth::Room;
+use super::argv::{self, Backends};
+use super::features::Features;
+use super::machine::{Host, Machine, Q35, Room};
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
-use crate::equipment::Equipment;
 use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Plan, SEED_FILE, VARIABLES_FILE};
 use crate::host::{self, cgroup};
+use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
 use crate::seed;
-use crate::spec::{BaseDisk, Boot, DiskFormat, LaunchSpec};
+use crate::spec::{BaseDisk, DiskFormat};
 
 /// Unit to which QEMU rounds up the size of a raw disk.
 const SECTOR_BYTES: u64 = 512;
 
+const _: () = assert!(DISKS_MAX == 1, "each disk needs a file name of its own, here and in drives.rs");
+
 impl QemuDriver {
-    pub(super) fn prepare(&self, folder: &Folder, spec: &LaunchSpec, equipment: &Equipment) -> Result<(), LaunchError> {
-        let context = |doing: &str| {
-            let doing = doing.to_owned();
-            move |source: io::Error| LaunchError::Prepare { doing, source }
-        };
-        if let Boot::Kernel { kernel, initrd, .. } = &spec.boot {
-            for path in std::iter::once(kernel).chain(initrd) {
-                File::open(path).map_err(context(&format!("open {}", path.display())))?;
-            }
+    pub(super) fn prepare(&self, folder: &Folder, launch: &Launch) -> Result<(), LaunchError> {
+        for path in launch.kernel.iter().flat_map(|kernel| std::iter::once(&kernel.path).chain(&kernel.initrd)) {
+            File::open(path).map_err(context(format!("open {}", path.display())))?;
         }
         let program = self.program().ok_or_else(|| {
             unsuitable(format!("there is no {} on this host; install QEMU", self.options.qemu.display()))
         })?;
-        let can_be_cd = matches!(spec.boot, Boot::Disk(BaseDisk { lazy: None, .. })) && spec.disk_bytes.is_some();
-        if equipment.cdrom && !can_be_cd {
+        let can_have_cd = launch.kernel.is_none() && launch.lazy_image().is_none() && !launch.disks.is_empty();
+        if launch.cdrom.is_some() && !can_have_cd {
             return Err(unsuitable("a CD needs a complete disk image, and a size for the vm's own disk".into()));
         }
-        if argv::has_disk(spec) {
-            let base = spec.boot.base().filter(|_| !equipment.cdrom);
-            prepare_disk(&folder.path().join(DISK_FILE), base, spec.disk_bytes)?;
+
+        for disk in &launch.disks {
+            prepare_disk(folder, disk)?;
         }
-        if let Some(seed) = &spec.seed {
-            let authority = equipment.login_authority.as_deref();
+        if let Some(seed) = &launch.seed {
+            let authority = launch.login_authority.as_deref();
             seed::write(&folder.path().join(SEED_FILE), seed, authority).map_err(context("write the seed disk"))?;
         }
-        let uefi = equipment.uefi.then(|| uefi::prepare(&folder.path().join(VARIABLES_FILE)));
-        let uefi = uefi.transpose().map_err(|error| match error.kind() {
-            io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
-            _ => context("prepare the UEFI firmware")(error),
-        })?;
-        let host = self.host(&program)?;
-        let command_line = argv::command_line(spec, equipment, uefi.as_deref(), host);
+        let firmware = launch.uefi.then(|| prepare_firmware(folder)).transpose()?;
+
+        // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
+        let features = self.features(&program).ok();
+        let machine = Machine::new(launch, &self.host(features.as_ref())?);
+        machine.write(folder).map_err(context("write machine.json"))?;
+
+        let has_open_timeout = features.is_none_or(|features| features.has_open_timeout);
+        let backends = Backends { launch, firmware: firmware.as_deref(), has_open_timeout };
+        let command_line = argv::command_line(&machine, backends);
         let plan = Plan {
-            epoch: spec.epoch,
-            run: spec.run,
+            epoch: launch.epoch,
+            run: launch.run,
             program,
             argv: command_line.argv,
             files: command_line.files,
             sockets: [MONITOR_SOCKET, AGENT_SOCKET].map(str::to_owned).into(),
             settling: command_line.settling,
-            accelerator: host.accelerator,
-            group: cgroup::create(self.options.cgroup_parent.as_deref(), spec),
-            lowest_port: spec.publish.iter().map(|port| port.host_port).min(),
+            accelerator: machine.accelerator,
+            group: cgroup::create(self.options.cgroup_parent.as_deref(), launch),
+            lowest_port: launch.network_cards.iter().flat_map(|card| &card.publish).map(|port| port.host_port).min(),
+            has_machine_record: true,
         };
         folder.write_plan(&plan).map_err(context("write plan.json"))
     }
 
-    fn host(&self, program: &Path) -> Result<Host, LaunchError> {
-        let probed = self
-            .probed()
-            .map_err(|source| LaunchError::Prepare { doing: "probe the accelerators of this host".into(), source })?;
+    fn host(&self, features: Option<&Features>) -> Result<Host, LaunchError> {
+        let probed = self.probed().map_err(context("probe the accelerators of this host"))?;
         let accelerator = match (self.options.accelerator, &probed.kvm) {
             (AcceleratorChoice::Tcg, _) | (AcceleratorChoice::Auto, Err(_)) => Accelerator::Tcg,
             (AcceleratorChoice::Auto | AcceleratorChoice::Kvm, Ok(())) => Accelerator::Kvm,
@@ -79,22 +78,31 @@ impl QemuDriver {
                 return Err(unsuitable(format!("KVM is required by the settings but does not work here: {reason}")));
             }
         };
-        // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
-        let features = self.features(program).ok();
-        let (has_microvm, has_open_timeout, has_vnc) =
-            features.map_or((true, true, true), |has| (has.has_microvm, has.has_open_timeout, has.has_vnc));
+
         // Without these facts, guests only cannot grow while they run.
         let sizes = host::probe(Path::new("/")).ok().zip(fs::read_to_string("/proc/cpuinfo").ok());
         let room = sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
         Ok(Host {
             accelerator,
             tsc_khz: probed.tsc_khz,
-            has_microvm,
-            has_open_timeout,
-            has_vnc,
+            pc_type: features.map_or(Q35, |features| &features.pc_type).to_owned(),
+            has_microvm: features.is_none_or(|features| features.has_microvm),
+            has_vnc: features.is_none_or(|features| features.has_vnc),
             room: room.unwrap_or_default(),
         })
     }
+}
+
+/// Prepares the VM's UEFI variables, and returns the file of the firmware.
+fn prepare_firmware(folder: &Folder) -> Result<PathBuf, LaunchError> {
+    uefi::prepare(&folder.path().join(VARIABLES_FILE)).map_err(|error| match error.kind() {
+        io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
+        _ => context("prepare the UEFI firmware")(error),
+    })
+}
+
+fn context(doing: impl Into<String>) -> impl FnOnce(io::Error) -> LaunchError {
+    move |source| LaunchError::Prepare { doing: doing.into(), source }
 }
 
 fn unsuitable(detail: String) -> LaunchError {
@@ -102,18 +110,20 @@ fn unsuitable(detail: String) -> LaunchError {
 }
 
 /// Creates the vm's disk on its first run. On later runs it checks the disk, and grows it to the wanted size.
-fn prepare_disk(path: &Path, base: Option<&BaseDisk>, disk_bytes: Option<u64>) -> Result<(), LaunchError> {
+fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
+    let (path, base) = (&folder.path().join(DISK_FILE), disk.base.as_ref());
     let base_bytes = base.map(base_bytes).transpose()?.unwrap_or(0);
-    let disk_bytes = disk_bytes.unwrap_or(base_bytes).next_multiple_of(SECTOR_BYTES);
+    let disk_bytes = disk.bytes.unwrap_or(base_bytes).next_multiple_of(SECTOR_BYTES);
     if disk_bytes < base_bytes {
         return Err(unsuitable(format!(
             "a disk of {disk_bytes} bytes is smaller than its image, which has {base_bytes}"
         )));
     }
+
     if !path.exists() {
-        return overlay::create(path, disk_bytes, base)
-            .map_err(|source| LaunchError::Prepare { doing: "create the disk".into(), source });
+        return overlay::create(path, disk_bytes, base).map_err(context("create the disk"));
     }
+
     let header = read_header(path).map_err(|error| prepare_error("read the disk", error))?;
     let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
     // The folder of the images can change, but the image itself must not: the overlay would then show a mixture of two
@@ -128,9 +138,9 @@ fn prepare_disk(path: &Path, base: Option<&BaseDisk>, disk_bytes: Option<u64>) -
             shown(wanted)
         )));
     }
+
     if header.virtual_bytes < disk_bytes {
-        return overlay::grow(path, disk_bytes)
-            .map_err(|source| LaunchError::Prepare { doing: "grow the disk".into(), source });
+        return overlay::grow(path, disk_bytes).map_err(context("grow the disk"));
     }
     if header.virtual_bytes > disk_bytes {
         return Err(unsuitable(format!(

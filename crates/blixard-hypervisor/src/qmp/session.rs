@@ -1,40 +1,39 @@
-//! Blocking exchanges with QEMU's second monitor or with the agent in a guest. Both send one JSON value per line.
-//!
-//! The other side may be under the control of the guest, so a session has a time limit and a size limit.
+//! Blocking exchanges with QEMU's second monitor or with the agent in a guest, with a time limit and a size limit.
 
-use std::io::{self, IoSlice, Read, Write};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use serde_json::{Value, json};
+use super::agent::GuestSyncDelimited;
+use super::client::{Client, too_long};
+use super::commands::{HumanMonitorCommand, QmpCapabilities};
+use super::message::{AGENT_MARK, Command, Message, Reply, Request};
 
 /// Maximum size of all answers of a session. The largest ones list the interfaces of a guest with many containers.
 const ANSWERS_BYTES_MAX: usize = 1 << 20;
-/// Byte with which the guest agent marks the end of earlier output, and which resets its parser.
-const AGENT_MARK: u8 = 0xff;
 
-/// Connection that carries one command at a time.
+/// Connection that carries one command at a time. It skips events, which the guard handles.
 pub(crate) struct Session {
-    stream: UnixStream,
+    client: Client,
     deadline: Instant,
-    inbox: Vec<u8>,
-    received_bytes: usize,
+    unread: VecDeque<Message>,
 }
 
 impl Session {
     fn new(stream: UnixStream, limit: Duration) -> io::Result<Session> {
         stream.set_write_timeout(Some(limit))?;
-        Ok(Session { stream, deadline: Instant::now() + limit, inbox: vec![], received_bytes: 0 })
+        let client = Client::new(stream, ANSWERS_BYTES_MAX);
+        Ok(Session { client, deadline: Instant::now() + limit, unread: VecDeque::new() })
     }
 
     /// Begins a session with a monitor.
     pub(crate) fn monitor(stream: UnixStream, limit: Duration) -> io::Result<Session> {
         let mut session = Session::new(stream, limit)?;
         // An answer or event for the previous client can precede the greeting.
-        while session.message()?.get("QMP").is_none() {}
-        session.execute("qmp_capabilities", json!({}))?;
+        while !matches!(session.message()?, Message::Greeting) {}
+        session.execute(&QmpCapabilities {})?;
         Ok(session)
     }
 
@@ -42,84 +41,63 @@ impl Session {
     /// `id` tells this one from those.
     pub(crate) fn agent(stream: UnixStream, limit: Duration, id: u32) -> io::Result<Session> {
         let mut session = Session::new(stream, limit)?;
-        session.stream.write_all(&[AGENT_MARK])?;
-        session.stream.write_all(line("guest-sync-delimited", json!({ "id": id })).as_bytes())?;
-        while session.message()?["return"] != id {}
+        session.client.stream().write_all(&[AGENT_MARK])?;
+        session.client.send(&Request::new(&GuestSyncDelimited { id }))?;
+        while session.reply()?.answer::<GuestSyncDelimited>().ok() != Some(id) {}
         Ok(session)
     }
 
-    /// Executes a command, and returns its result.
-    pub(crate) fn execute(&mut self, command: &str, arguments: Value) -> io::Result<Value> {
-        self.stream.write_all(line(command, arguments).as_bytes())?;
-        self.answer()
+    /// Executes a command, and returns its answer.
+    pub(crate) fn execute<C: Command>(&mut self, command: &C) -> io::Result<C::Answer> {
+        self.client.send(&Request::new(command))?;
+        self.reply()?.answer::<C>()
     }
 
-    /// Executes a command of the monitor for people, which has some that QMP lacks. Returns the text that it prints.
+    /// Executes a command that takes a descriptor.
+    pub(crate) fn execute_with_fd<C: Command>(&mut self, command: &C, fd: BorrowedFd<'_>) -> io::Result<C::Answer> {
+        self.client.send_with_fd(&Request::new(command), fd)?;
+        self.client.flush()?;
+        self.reply()?.answer::<C>()
+    }
+
+    /// Executes a command of the text monitor. Returns the text that it prints.
     pub(crate) fn execute_text(&mut self, command: &str) -> io::Result<String> {
-        let printed = self.execute("human-monitor-command", json!({ "command-line": command }))?;
-        Ok(printed.as_str().unwrap_or_default().trim().to_owned())
+        Ok(self.execute(&HumanMonitorCommand { command_line: command.to_owned() })?.trim().to_owned())
     }
 
-    /// Passes a descriptor to QEMU, which then knows it by this name.
-    pub(crate) fn pass(&mut self, name: &str, fd: BorrowedFd<'_>) -> io::Result<()> {
-        let line = line("getfd", json!({ "fdname": name }));
-        let (parts, fds) = ([IoSlice::new(line.as_bytes())], [fd.as_raw_fd()]);
-        let with = [ControlMessage::ScmRights(&fds)];
-        let sent = sendmsg::<()>(self.stream.as_raw_fd(), &parts, &with, MsgFlags::MSG_NOSIGNAL, None)?;
-        self.stream.write_all(&line.as_bytes()[sent..])?;
-        self.answer().map(drop)
-    }
-
-    fn answer(&mut self) -> io::Result<Value> {
+    fn reply(&mut self) -> io::Result<Reply> {
         loop {
-            let mut message = self.message()?;
-            if let Some(result) = message.get_mut("return") {
-                return Ok(result.take());
-            }
-            if let Some(error) = message.get("error") {
-                return Err(io::Error::other(error["desc"].as_str().unwrap_or("it gave no reason").to_owned()));
+            if let Message::Reply(reply) = self.message()? {
+                return Ok(reply);
             }
         }
     }
 
-    /// Returns the next line as JSON, or null if it is none.
-    fn message(&mut self) -> io::Result<Value> {
-        let mut searched = 0;
-        loop {
-            if let Some(at) = self.inbox[searched..].iter().position(|&byte| byte == b'\n') {
-                let line: Vec<u8> = self.inbox.drain(..=searched + at).collect();
-                let after_mark = line.rsplit(|&byte| byte == AGENT_MARK).next().unwrap_or_default();
-                return Ok(serde_json::from_slice(after_mark).unwrap_or_default());
-            }
-            searched = self.inbox.len();
-            self.receive()?;
-        }
-    }
-
-    fn receive(&mut self) -> io::Result<()> {
+    fn message(&mut self) -> io::Result<Message> {
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
-        let left = self.deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
-        self.stream.set_read_timeout(Some(left.ok_or_else(timed_out)?))?;
-        let mut buffer = [0; 4096];
-        let got = match self.stream.read(&mut buffer) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(timed_out()),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
-            got => got?,
-        };
-        self.inbox.extend_from_slice(&buffer[..got]);
-        self.received_bytes += got;
-        if self.received_bytes > ANSWERS_BYTES_MAX { Err(io::Error::other("the answer is too long")) } else { Ok(()) }
-    }
-}
+        loop {
+            if let Some(message) = self.unread.pop_front() {
+                return Ok(message);
+            }
 
-fn line(command: &str, arguments: Value) -> String {
-    format!("{}\n", json!({ "execute": command, "arguments": arguments }))
+            let left = self.deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
+            self.client.stream().set_read_timeout(Some(left.ok_or_else(timed_out)?))?;
+            match self.client.receive() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(timed_out()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                messages => self.unread.extend(messages?),
+            }
+            if self.client.received_bytes() > ANSWERS_BYTES_MAX {
+                return Err(too_long());
+            }
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::super::agent::GuestFileOpen;
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(60);
@@ -127,9 +105,12 @@ mod tests {
     #[test]
     fn output_of_an_earlier_session_of_the_agent_is_skipped() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        theirs.write_all(b"{\"return\": 6}\n{\"ret\xff{\"return\": 7}\n{\"return\": \"new\"}\n").unwrap();
+        theirs.write_all(b"{\"return\": 6}\n{\"ret\xff{\"return\": 7}\n{\"return\": 8}\n{\"return\": []}\n").unwrap();
         let mut session = Session::agent(ours, LIMIT, 7).unwrap();
-        assert_eq!(session.execute("guest-ping", json!({})).unwrap(), "new");
+        assert_eq!(session.execute(&GuestFileOpen { path: "/a" }).unwrap(), 8);
+
+        let of_another_type = session.execute(&GuestFileOpen { path: "/a" }).unwrap_err();
+        assert!(of_another_type.to_string().starts_with("answer to guest-file-open"), "{of_another_type}");
     }
 
     #[test]

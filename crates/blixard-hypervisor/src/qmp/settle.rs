@@ -1,13 +1,13 @@
-//! Switches a running guest from the image server to the file of its base. It sends the commands of the plan one at a
+//! Steps that switch a running guest from the image server to the file of its base. The monitor sends them one at a
 //! time and waits for the answer to each.
 
 use std::fs::File;
+use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use super::Monitor;
+use super::message::Request;
 
 /// Commands that switch a guest from an image server to the file of its base. They are part of the guard's plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,46 +15,56 @@ pub(crate) struct Settling {
     /// Path of the file.
     pub(crate) base: PathBuf,
     /// Commands for the monitor, in order. The file's descriptor is sent with the first one.
-    pub(crate) steps: Vec<Value>,
+    pub(crate) steps: Vec<Request>,
     /// Commands that undo the steps after a failure, so that they can be repeated.
-    pub(crate) undo: Vec<Value>,
+    pub(crate) undo: Vec<Request>,
 }
 
-impl Monitor {
-    /// Begins to switch the guest to the file of its base, unless that is in progress or done. The result follows as
-    /// [`Event::Settled`](super::Event::Settled).
-    pub(crate) fn settle(&mut self) -> Result<(), String> {
-        let (Some(settling), None) = (&self.settling, self.settling_step) else { return Ok(()) };
-        let file = File::open(&settling.base);
-        let file = file.map_err(|error| format!("open {}: {error}", settling.base.display()))?;
-        let first = settling.steps.first().ok_or("the plan has no steps")?.clone();
-        self.execute_with_file(&first, &file)
-            .map_err(|error| format!("pass the image file to the hypervisor: {error}"))?;
-        self.settling_step = Some(0);
+/// State of a switch.
+pub(super) struct Switch {
+    settling: Settling,
+    /// Index of the step whose answer is pending.
+    pending: Option<usize>,
+}
+
+/// Consequence of the answer to a step.
+pub(super) enum Progress {
+    Next(Request),
+    Failed { detail: String, undo: Vec<Request> },
+    Done,
+}
+
+impl Switch {
+    pub(super) fn new(settling: Settling) -> Self {
+        Self { settling, pending: None }
+    }
+
+    /// Passes the first step and the file of the base to `send`, unless the switch is in progress.
+    pub(super) fn begin(&mut self, send: impl FnOnce(Request, &File) -> io::Result<()>) -> Result<(), String> {
+        if self.pending.is_some() {
+            return Ok(());
+        }
+
+        let Settling { base, steps, .. } = &self.settling;
+        let file = File::open(base).map_err(|error| format!("open {}: {error}", base.display()))?;
+        let first = steps.first().ok_or("the plan has no steps")?.clone();
+        send(first, &file).map_err(|error| format!("pass the image file to the hypervisor: {error}"))?;
+        self.pending = Some(0);
         Ok(())
     }
 
-    /// Handles the answer to a step and sends the next one. Returns the result once the switch has ended.
-    pub(super) fn continue_settling(&mut self, answer: Result<(), String>) -> Option<Result<(), String>> {
-        let next = self.settling_step.take()? + 1;
-        let settling = self.settling.take()?;
-        let result = match (answer, settling.steps.get(next)) {
+    /// Handles the answer to the pending step. Returns none if no step is pending.
+    pub(super) fn advance(&mut self, answer: Result<(), String>) -> Option<Progress> {
+        let next = self.pending.take()? + 1;
+        Some(match (answer, self.settling.steps.get(next)) {
             // The last step only deletes the unused block node of the server, so its failure does no harm.
-            (_, None) => return Some(Ok(())),
+            (_, None) => Progress::Done,
             (Ok(()), Some(step)) => {
-                self.execute_with_answer(step);
-                self.settling_step = Some(next);
-                None
+                self.pending = Some(next);
+                Progress::Next(step.clone())
             }
-            (Err(detail), Some(_)) => {
-                for command in &settling.undo {
-                    self.execute(command);
-                }
-                Some(Err(detail))
-            }
-        };
-        self.settling = Some(settling);
-        result
+            (Err(detail), Some(_)) => Progress::Failed { detail, undo: self.settling.undo.clone() },
+        })
     }
 }
 
@@ -65,16 +75,17 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::path::Path;
 
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    use super::super::Event;
+    use super::super::{Event, Monitor};
     use super::*;
 
     /// Returns a monitor that is ready, and its other end.
     fn monitor(base: &Path) -> (Monitor, BufReader<UnixStream>) {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        let steps = ["one", "two", "three"].map(|name| json!({ "execute": name })).into();
-        let undo = vec![json!({ "execute": "back" })];
+        // Plans of all releases have their requests in this form.
+        let request = |name| serde_json::from_value(json!({ "execute": name, "arguments": {} })).unwrap();
+        let (steps, undo) = (["one", "two", "three"].map(request).into(), vec![request("back")]);
         let mut monitor = Monitor::new(ours, Some(Settling { base: base.to_owned(), steps, undo })).unwrap();
         theirs.write_all(b"{\"return\": {}, \"id\": \"ready\"}\n").unwrap();
         assert_eq!(monitor.receive(), Some(vec![Event::Ready]));
@@ -107,7 +118,9 @@ mod tests {
         assert_eq!(answer(&mut monitor, &mut theirs, &good), []);
         assert_eq!(answer(&mut monitor, &mut theirs, &good), []);
         assert_eq!(answer(&mut monitor, &mut theirs, &good), [Event::Settled(Ok(()))]);
-        assert_eq!(monitor.continue_settling(Ok(())), None, "an answer without a command");
+
+        theirs.get_mut().write_all(b"{\"return\": {}, \"id\": \"settle\"}\n").unwrap();
+        assert_eq!(monitor.receive(), Some(vec![]), "an answer without a command");
     }
 
     #[test]
@@ -118,7 +131,7 @@ mod tests {
         let bad = json!({ "error": { "class": "GenericError", "desc": "no such node" } });
         let ended = answer(&mut monitor, &mut theirs, &bad);
         assert_eq!(ended, [Event::Settled(Err("no such node".to_owned()))]);
-        assert_eq!(next_command(&mut theirs), json!({ "execute": "back" }));
+        assert_eq!(next_command(&mut theirs), json!({ "execute": "back", "arguments": {} }));
         monitor.settle().unwrap();
         assert_eq!(next_command(&mut theirs)["execute"], "one");
     }

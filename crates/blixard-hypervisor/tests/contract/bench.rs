@@ -1,12 +1,12 @@
-//! Test bench: a root folder, a driver on it, and specs that it can run.
+//! Test bench: a root folder, a driver on it, and launches that it can run.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_hypervisor::{
-    AcceleratorChoice, BaseDisk, Boot, DiskFormat, Driver, FakeDriver, FakeScript, LaunchSpec, LogPosition, ObservedVm,
-    QemuDriver, QemuOptions, VmState,
+    AcceleratorChoice, BaseDisk, Disk, DiskFormat, Driver, FakeDriver, FakeScript, Kernel, Launch, LogPosition,
+    NetworkCard, ObservedVm, QemuDriver, QemuOptions, VmState,
 };
 
 /// First argument that makes this program a guard.
@@ -20,16 +20,16 @@ pub(crate) const READY: &str = "blixard-guest: ready";
 /// Time limit of each wait in the tests, long enough for a busy host.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Driver under test, with the specs that the contract needs.
+/// Driver under test, with the launches that the contract needs.
 pub(crate) trait Bench {
     /// Opens a driver on this bench's root folder, like a new process does.
     fn open(&self) -> Box<dyn Driver>;
     /// Returns a vm that prints the ready line, offers a console, and obeys a stop.
-    fn responsive(&self) -> LaunchSpec;
+    fn responsive(&self) -> Launch;
     /// Returns a vm that runs but never obeys a stop.
-    fn unresponsive(&self) -> LaunchSpec;
+    fn unresponsive(&self) -> Launch;
     /// Returns a vm that cannot start, and a word of the expected error.
-    fn failing(&self) -> (LaunchSpec, &'static str);
+    fn failing(&self) -> (Launch, &'static str);
     fn root(&self) -> &Path;
 }
 
@@ -70,34 +70,19 @@ impl Bench for QemuBench {
         Box::new(self.driver())
     }
 
-    fn responsive(&self) -> LaunchSpec {
-        let guest = guest_dir();
-        spec(
-            1,
-            Boot::Kernel {
-                kernel: guest.join("vmlinuz"),
-                initrd: Some(guest.join("initrd.gz")),
-                // These arguments disable kernel features that no test needs, which saves a quarter of the boot time.
-                cmdline: "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0"
-                    .into(),
-                root: None,
-            },
-        )
+    fn responsive(&self) -> Launch {
+        test_guest(&guest_dir())
     }
 
-    fn unresponsive(&self) -> LaunchSpec {
+    fn unresponsive(&self) -> Launch {
         // Without an init program the kernel panics, and `panic=0` makes it stay in that state.
-        spec(
-            2,
-            Boot::Kernel { kernel: guest_dir().join("vmlinuz"), initrd: None, cmdline: "panic=0".into(), root: None },
-        )
+        from_kernel(2, Kernel::new(guest_dir().join("vmlinuz"), None, "panic=0"))
     }
 
-    fn failing(&self) -> (LaunchSpec, &'static str) {
+    fn failing(&self) -> (Launch, &'static str) {
         let not_a_kernel = self.scratch().join("kernel");
         std::fs::write(&not_a_kernel, "no kernel at all").unwrap();
-        let boot = Boot::Kernel { kernel: not_a_kernel, initrd: None, cmdline: String::new(), root: None };
-        (spec(3, boot), "kernel")
+        (from_kernel(3, Kernel::new(not_a_kernel, None, "")), "kernel")
     }
 
     fn root(&self) -> &Path {
@@ -129,16 +114,16 @@ impl Bench for FakeBench {
         Box::new(FakeDriver::new(self.root.path()).unwrap())
     }
 
-    fn responsive(&self) -> LaunchSpec {
-        spec(1, no_boot())
+    fn responsive(&self) -> Launch {
+        from_disk(1, raw_image("/nowhere"))
     }
 
-    fn unresponsive(&self) -> LaunchSpec {
-        spec(2, no_boot())
+    fn unresponsive(&self) -> Launch {
+        from_disk(2, raw_image("/nowhere"))
     }
 
-    fn failing(&self) -> (LaunchSpec, &'static str) {
-        (spec(3, no_boot()), "kernel")
+    fn failing(&self) -> (Launch, &'static str) {
+        (from_disk(3, raw_image("/nowhere")), "kernel")
     }
 
     fn root(&self) -> &Path {
@@ -155,10 +140,6 @@ pub(crate) fn qemu_options(accelerator: AcceleratorChoice) -> QemuOptions {
     options
 }
 
-fn no_boot() -> Boot {
-    Boot::Disk(BaseDisk { path: "/nowhere".into(), format: DiskFormat::Raw, lazy: None })
-}
-
 impl Drop for QemuBench {
     /// Removes all vms, so that a failed test leaves no guests running.
     fn drop(&mut self) {
@@ -171,22 +152,41 @@ impl Drop for QemuBench {
     }
 }
 
-/// Returns the spec of a small vm with this boot source.
-pub(crate) fn spec(number: u64, boot: Boot) -> LaunchSpec {
-    LaunchSpec {
-        vm: format!("{:08x}-0000-4000-8000-{number:012x}", std::process::id()),
-        name: format!("test-{number}"),
-        epoch: 1,
-        run: 1,
-        restarts: 0,
-        vcpus: 1,
-        memory_mib: 128,
-        boot,
-        disk_bytes: None,
-        seed: None,
-        publish: vec![],
-        mac: [0x52, 0x54, 0, 0, 0, 1],
-    }
+fn small_vm(number: u64) -> Launch {
+    let id = format!("{:08x}-0000-4000-8000-{number:012x}", std::process::id());
+    let mut launch = Launch::new(id, format!("test-{number}"), 1, 128);
+    launch.network_cards.push(NetworkCard::new([0x52, 0x54, 0, 0, 0, 1]));
+    launch
+}
+
+fn from_kernel(number: u64, kernel: Kernel) -> Launch {
+    let mut launch = small_vm(number);
+    launch.kernel = Some(kernel);
+    launch
+}
+
+/// Returns the launch of a small vm that boots from this image.
+pub(crate) fn from_disk(number: u64, base: BaseDisk) -> Launch {
+    let mut launch = small_vm(number);
+    launch.disks.push(Disk::new(Some(base), None));
+    launch
+}
+
+/// Returns the launch of the test guest whose kernel and initramfs are in this folder.
+pub(crate) fn test_guest(folder: &Path) -> Launch {
+    // These arguments disable kernel features that no test needs, which saves a quarter of the boot time.
+    let cmdline = "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
+    from_kernel(1, Kernel::new(folder.join("vmlinuz"), Some(folder.join("initrd.gz")), cmdline))
+}
+
+pub(crate) fn raw_image(path: impl Into<PathBuf>) -> BaseDisk {
+    BaseDisk { path: path.into(), format: DiskFormat::Raw, lazy: None }
+}
+
+/// Gives a launch one empty disk of 1 MiB.
+pub(crate) fn with_empty_disk(mut launch: Launch) -> Launch {
+    launch.disks = vec![Disk::new(None, Some(1 << 20))];
+    launch
 }
 
 /// Returns the folder with the kernel, initramfs and disk of the test guest.

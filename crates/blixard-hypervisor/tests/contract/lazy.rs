@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use blixard_hypervisor::{
-    BaseDisk, Boot, DiskFormat, Driver, FakeDriver, LAZY_SOCKET, LaunchSpec, LazyBase, SettleError, VmState,
+    BaseDisk, Disk, DiskFormat, Driver, FakeDriver, LAZY_SOCKET, Launch, LazyBase, SettleError, VmState,
 };
 
 use crate::Case;
@@ -145,12 +145,9 @@ fn random_bytes() -> Vec<u8> {
     std::iter::repeat_with(next).take(BASE_BYTES).collect()
 }
 
-fn with_base(mut spec: LaunchSpec, base: BaseDisk) -> LaunchSpec {
-    match &mut spec.boot {
-        Boot::Kernel { root, .. } => *root = Some(base),
-        Boot::Disk(disk) => *disk = base,
-    }
-    spec
+fn with_base(mut launch: Launch, base: BaseDisk) -> Launch {
+    launch.disks = vec![Disk::new(Some(base), None)];
+    launch
 }
 
 fn is_lazy(driver: &dyn Driver, vm: &str) -> bool {
@@ -163,11 +160,11 @@ fn is_lazy(driver: &dyn Driver, vm: &str) -> bool {
 fn settled(bench: &dyn Bench, serve: Start<'_>) {
     let lazy_image = LazyImage::new(random_bytes());
     let server = serve(&lazy_image.server(), &lazy_image.served_file());
-    let mut spec = with_base(bench.responsive(), lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw));
-    let vm = &spec.vm.clone();
+    let mut launch = with_base(bench.responsive(), lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw));
+    let vm = &launch.vm.clone();
     let driver = bench.open();
     assert!(matches!(driver.settle(vm), Err(SettleError::Unknown { .. })));
-    driver.launch(&spec).unwrap();
+    driver.start(&launch).unwrap();
     assert!(is_lazy(&*driver, vm));
     // A new driver, as after a restart of the node.
     let driver = bench.open();
@@ -183,10 +180,10 @@ fn settled(bench: &dyn Bench, serve: Start<'_>) {
     driver.kill(vm).unwrap();
     driver.settle(vm).unwrap();
     // The next run uses the file and needs no server.
-    spec.run = 2;
+    launch.run = 2;
     let complete = BaseDisk { lazy: None, ..lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw) };
-    let spec = with_base(spec, complete);
-    driver.launch(&spec).unwrap();
+    let launch = with_base(launch, complete);
+    driver.start(&launch).unwrap();
     assert!(!is_lazy(&*driver, vm));
 }
 
@@ -214,9 +211,9 @@ fn a_guest_sees_its_whole_base(bench: &QemuBench) {
         Command::new("md5sum").arg(lazy_image.served_file()).output().expect("md5sum is part of every distribution");
     let expected = String::from_utf8(output.stdout).unwrap().split(' ').next().unwrap().to_owned();
     let server = nbd_server(&lazy_image.server(), &lazy_image.served_file());
-    let spec = with_base(bench.responsive(), lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw));
-    let (driver, vm) = (bench.driver(), &spec.vm.clone());
-    driver.launch(&spec).unwrap();
+    let launch = with_base(bench.responsive(), lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw));
+    let (driver, vm) = (bench.driver(), &launch.vm.clone());
+    driver.start(&launch).unwrap();
     await_log(&driver, vm, READY);
     const READ: &str = "echo 3 > /proc/sys/vm/drop_caches; md5sum < /dev/vda | cut -c1-32";
     // The server stops while the guest reads. The read waits, and continues when the server is back.
@@ -238,9 +235,9 @@ fn a_lazy_qcow2_boots_and_is_settled(bench: &QemuBench) {
     let virtual_bytes = u64::from_be_bytes(image[24..32].try_into().unwrap());
     let lazy_image = LazyImage::new(image);
     let server = nbd_server(&lazy_image.server(), &lazy_image.served_file());
-    let spec = crate::bench::spec(7, Boot::Disk(lazy_image.base(virtual_bytes, DiskFormat::Qcow2)));
-    let (driver, vm) = (bench.driver(), &spec.vm.clone());
-    driver.launch(&spec).unwrap();
+    let launch = crate::bench::from_disk(7, lazy_image.base(virtual_bytes, DiskFormat::Qcow2));
+    let (driver, vm) = (bench.driver(), &launch.vm.clone());
+    driver.start(&launch).unwrap();
     // The switch happens while the guest still reads its kernel.
     lazy_image.complete_file();
     driver.settle(vm).unwrap();

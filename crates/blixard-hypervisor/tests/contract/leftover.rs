@@ -29,13 +29,13 @@ impl Drop for Stray {
 
 fn is_ended_before_the_next_run(bench: &QemuBench) {
     let driver = bench.driver();
-    let mut spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    let path = bench.root().join(&spec.vm).join("guard.json");
+    let mut launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    let path = bench.root().join(&launch.vm).join("guard.json");
     let mut record: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     kill(Pid::from_raw(record["guard"]["pid"].as_i64().unwrap() as i32), Signal::SIGKILL).unwrap();
     assert!(driver.wait_change(WAIT_TIMEOUT));
-    assert_eq!(await_exit(&driver, &spec.vm), ExitReason::GuardDied);
+    assert_eq!(await_exit(&driver, &launch.vm), ExitReason::GuardDied);
 
     // The kernel kills a hypervisor soon after its guard. Another process takes its place in the record here, to
     // simulate one that lives longer.
@@ -46,9 +46,9 @@ fn is_ended_before_the_next_run(bench: &QemuBench) {
     record["hypervisor"]["start_ticks"] = start_ticks.into();
     std::fs::write(&path, record.to_string()).unwrap();
 
-    spec.run = 2;
-    driver.launch(&spec).unwrap();
-    assert!(matches!(state(&driver, &spec.vm), VmState::Running(_)));
+    launch.run = 2;
+    driver.start(&launch).unwrap();
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
     let ended = stray.0.try_wait().unwrap().expect("the hypervisor of the last run is still alive");
     assert_eq!(ended.signal(), Some(9));
 }

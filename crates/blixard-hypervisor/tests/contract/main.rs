@@ -8,7 +8,9 @@ mod bench;
 mod host;
 mod lazy;
 mod leftover;
+mod live;
 mod qemu;
+mod released;
 mod suite;
 
 use std::panic::AssertUnwindSafe;
@@ -24,7 +26,7 @@ fn main() -> ExitCode {
         return blixard_hypervisor::guard::run(arguments.into_iter().skip(1));
     }
     if arguments.first().is_some_and(|first| first == bench::LAUNCH_ARGUMENT) {
-        qemu::launch_and_wait(std::path::Path::new(&arguments[1]));
+        qemu::launch_and_wait(arguments[1].as_ref(), arguments[2].as_ref(), arguments[3].to_str().unwrap());
     }
     let words: Vec<String> = arguments
         .into_iter()
@@ -36,7 +38,9 @@ fn main() -> ExitCode {
         .chain(qemu::cases())
         .chain(host::cases())
         .chain(leftover::cases())
-        .chain(lazy::cases());
+        .chain(lazy::cases())
+        .chain(live::cases())
+        .chain(released::cases());
     let cases: Vec<Case> =
         cases.filter(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word.as_str()))).collect();
     let mut failed = vec![];

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use blixard_hypervisor::{
-    AcceleratorChoice, BaseDisk, Boot, DiskFormat, Driver, ExitReason, LaunchError, LaunchSpec, PortForward, Protocol,
+    AcceleratorChoice, BaseDisk, Disk, DiskFormat, Driver, ExitReason, Launch, LaunchError, PortForward, Protocol,
     QemuDriver, QemuOptions, Running, Seed, VmState, inspect_disk,
 };
 use nix::sys::signal::{Signal, kill, killpg};
@@ -17,8 +17,8 @@ use nix::unistd::{Pid, geteuid};
 
 use crate::Case;
 use crate::bench::{
-    Bench, GUARD_ARGUMENT, LAUNCH_ARGUMENT, QemuBench, READY, await_exit, await_log, eventually, guest_dir, log_text,
-    qemu_options, spec, state,
+    Bench, GUARD_ARGUMENT, LAUNCH_ARGUMENT, QemuBench, READY, await_exit, await_log, eventually, from_disk, guest_dir,
+    log_text, qemu_options, raw_image, state, test_guest, with_empty_disk,
 };
 
 type Check = fn(&QemuBench);
@@ -76,16 +76,16 @@ fn status_field(pid: Pid, field: &str) -> String {
 }
 
 /// Types a line and waits until the guest prints a text.
-fn type_line(driver: &dyn Driver, vm: &str, line: &str, answer: &str) {
+pub(crate) fn type_line(driver: &dyn Driver, vm: &str, line: &str, answer: &str) {
     driver.console(vm).unwrap().write_all(format!("{line}\n").as_bytes()).unwrap();
     await_log(driver, vm, answer);
 }
 
 fn the_hypervisor_is_confined(bench: &QemuBench) {
     let driver = bench.driver();
-    let spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    let processes = processes(bench, &spec.vm);
+    let launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    let processes = processes(bench, &launch.vm);
     // 2 means filter mode.
     assert_eq!(status_field(processes.hypervisor, "Seccomp"), "2");
     assert_eq!(status_field(processes.hypervisor, "NoNewPrivs"), "1");
@@ -109,7 +109,7 @@ fn the_hypervisor_is_confined(bench: &QemuBench) {
     let files = std::fs::read_dir(format!("/proc/{}/fd", processes.hypervisor)).unwrap();
     let targets: Vec<_> = files.filter_map(|file| std::fs::read_link(file.unwrap().path()).ok()).collect();
     assert!(!targets.iter().any(|target| target.ends_with("lock")), "{targets:?}");
-    let confinement = running(&driver, &spec.vm).confinement;
+    let confinement = running(&driver, &launch.vm).confinement;
     let privileges = confinement.privileges.unwrap();
     assert_eq!((privileges.user, privileges.group), (user, user));
     assert!(privileges.no_new_privileges && privileges.system_call_filter && privileges.capabilities.is_empty());
@@ -136,11 +136,11 @@ fn set_mode(path: &Path, mode: u32) {
 
 fn guests_cannot_reach_each_other(bench: &QemuBench) {
     let driver = bench.driver();
-    let specs = [bench.unresponsive(), LaunchSpec { vm: "0b".into(), ..bench.unresponsive() }];
-    let [one, other] = specs.map(|spec| {
-        let spec = LaunchSpec { disk_bytes: Some(1 << 20), ..spec };
-        driver.launch(&spec).unwrap();
-        (processes(bench, &spec.vm), bench.root().join(&spec.vm).join("disk.qcow2"))
+    let [one, other] = [bench.unresponsive().vm, "0b".into()].map(|vm| {
+        let mut launch = with_empty_disk(bench.unresponsive());
+        launch.vm = vm;
+        driver.start(&launch).unwrap();
+        (processes(bench, &launch.vm), bench.root().join(&launch.vm).join("disk.qcow2"))
     });
     // The hypervisor has a descriptor of its own disk, and none of another vm's disk.
     let files = std::fs::read_dir(format!("/proc/{}/fd", one.0.hypervisor)).unwrap();
@@ -173,52 +173,48 @@ fn guests_cannot_reach_each_other(bench: &QemuBench) {
 
 fn a_port_below_1024_needs_one_capability(bench: &QemuBench) {
     let driver = bench.driver();
-    let mut spec = bench.unresponsive();
+    let mut launch = bench.unresponsive();
     // The port is free when checked. No other program on this host is expected to take it before the launch.
     let Some(port) = (600..1024).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) else {
         assert!(!geteuid().is_root(), "root finds no free port below 1024");
-        spec.publish = vec![tcp(1023)];
-        assert!(driver.launch(&spec).unwrap_err().to_string().contains("this user may not use it"));
+        launch.network_cards[0].publish = vec![tcp(1023)];
+        assert!(driver.start(&launch).unwrap_err().to_string().contains("this user may not use it"));
         return;
     };
-    spec.publish = vec![tcp(port)];
-    driver.launch(&spec).unwrap();
+    launch.network_cards[0].publish = vec![tcp(port)];
+    driver.start(&launch).unwrap();
     TcpStream::connect(("127.0.0.1", port)).unwrap();
-    let privileges = running(&driver, &spec.vm).confinement.privileges.unwrap();
+    let privileges = running(&driver, &launch.vm).confinement.privileges.unwrap();
     assert_eq!(privileges.capabilities, ["net_bind_service"]);
-    let hypervisor = processes(bench, &spec.vm).hypervisor;
+    let hypervisor = processes(bench, &launch.vm).hypervisor;
     assert_eq!(status_field(hypervisor, "CapEff"), format!("{:016x}", 1 << 10));
 }
 
 fn missing_confinement_is_reported_without_root(bench: &QemuBench) {
-    // A folder that another user can enter, for this program, a kernel, and a root folder.
+    // A folder that another user can enter, for this program, the test guest, and a root folder.
     let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().unwrap();
-    let (program, kernel, root) =
-        (folder.path().join("contract"), folder.path().join("vmlinuz"), folder.path().join("vms"));
+    let (program, root) = (folder.path().join("contract"), folder.path().join("vms"));
     std::fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
-    std::fs::copy(guest_dir().join("vmlinuz"), &kernel).unwrap();
+    for file in ["vmlinuz", "initrd.gz"] {
+        std::fs::copy(guest_dir().join(file), folder.path().join(file)).unwrap();
+    }
     std::fs::create_dir(&root).unwrap();
-    let mut spec = bench.unresponsive();
-    spec.boot = Boot::Kernel { kernel, initrd: None, cmdline: "panic=0".into(), root: None };
-    spec.disk_bytes = Some(1 << 20);
+    let launch = bench.responsive();
     let mut launcher = Command::new(program);
     let user = if geteuid().is_root() { 65_534 } else { geteuid().as_raw() };
     if geteuid().is_root() {
         std::os::unix::fs::chown(&root, Some(user), Some(user)).unwrap();
         launcher.uid(user).gid(user);
     }
-    let mut launcher =
-        launcher.arg(LAUNCH_ARGUMENT).arg(&root).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    let mut orders = launcher.stdin.take().unwrap();
-    writeln!(orders, "{}", serde_json::to_string(&spec).unwrap()).unwrap();
-    drop(orders);
+    launcher.arg(LAUNCH_ARGUMENT).arg(&root).arg(folder.path()).arg(&launch.vm);
+    let mut launcher = launcher.stdout(Stdio::null()).spawn().unwrap();
     // The driver of this process only observes the vm and removes it at the end.
     let driver = QemuBench::driver_on(&root, AcceleratorChoice::Tcg);
-    let seen = eventually("the vm of another user", || match crate::bench::seen(&driver, &spec.vm)?.state {
+    let seen = eventually("the vm of another user", || match crate::bench::seen(&driver, &launch.vm)?.state {
         VmState::Running(running) => Some(running.confinement),
         _ => None,
     });
-    driver.remove(&spec.vm).unwrap();
+    driver.remove(&launch.vm).unwrap();
     launcher.kill().unwrap();
     launcher.wait().unwrap();
     let privileges = seen.privileges.unwrap();
@@ -227,13 +223,13 @@ fn missing_confinement_is_reported_without_root(bench: &QemuBench) {
     assert!(seen.shared_user.unwrap().contains("does not run as root"));
 }
 
-/// Launches a vm and waits to be killed, when this program was started with [`LAUNCH_ARGUMENT`].
-pub(crate) fn launch_and_wait(root: &std::path::Path) {
+/// Launches the test guest from a folder and waits to be killed, when this program was started with
+/// [`LAUNCH_ARGUMENT`].
+pub(crate) fn launch_and_wait(root: &Path, guest: &Path, vm: &str) {
     let driver = QemuBench::driver_on(root, AcceleratorChoice::Tcg);
-    let mut spec = String::new();
-    std::io::stdin().read_line(&mut spec).unwrap();
-    let spec: LaunchSpec = serde_json::from_str(&spec).unwrap();
-    driver.launch(&spec).unwrap();
+    let mut launch = with_empty_disk(test_guest(guest));
+    launch.vm = vm.into();
+    driver.start(&launch).unwrap();
     println!("launched");
     loop {
         std::thread::park();
@@ -241,17 +237,16 @@ pub(crate) fn launch_and_wait(root: &std::path::Path) {
 }
 
 fn a_vm_outlives_the_process_group_that_launched_it(bench: &QemuBench) {
-    let spec = bench.responsive();
+    let launch = bench.responsive();
     let mut launcher = Command::new(std::env::current_exe().unwrap())
         .arg(LAUNCH_ARGUMENT)
         .arg(bench.root())
-        .stdin(Stdio::piped())
+        .arg(guest_dir())
+        .arg(&launch.vm)
         .stdout(Stdio::piped())
         .process_group(0)
         .spawn()
         .unwrap();
-    let line = format!("{}\n", serde_json::to_string(&spec).unwrap());
-    launcher.stdin.take().unwrap().write_all(line.as_bytes()).unwrap();
     let mut output_text = String::new();
     std::io::BufRead::read_line(&mut std::io::BufReader::new(launcher.stdout.take().unwrap()), &mut output_text)
         .unwrap();
@@ -259,56 +254,56 @@ fn a_vm_outlives_the_process_group_that_launched_it(bench: &QemuBench) {
     killpg(Pid::from_raw(launcher.id() as i32), Signal::SIGKILL).unwrap();
     launcher.wait().unwrap();
     let driver = bench.driver();
-    assert!(matches!(state(&driver, &spec.vm), VmState::Running(_)));
-    await_log(&driver, &spec.vm, READY);
-    driver.stop(&spec.vm, crate::bench::WAIT_TIMEOUT).unwrap();
-    assert_eq!(await_exit(&driver, &spec.vm), ExitReason::Stopped);
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
+    await_log(&driver, &launch.vm, READY);
+    driver.stop(&launch.vm, crate::bench::WAIT_TIMEOUT).unwrap();
+    assert_eq!(await_exit(&driver, &launch.vm), ExitReason::Stopped);
 }
 
 fn a_guest_ends_with_its_guard(bench: &QemuBench) {
     let driver = bench.driver();
-    let mut spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    assert!(matches!(state(&driver, &spec.vm), VmState::Running(_)));
-    let processes = processes(bench, &spec.vm);
+    let mut launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
+    let processes = processes(bench, &launch.vm);
     kill(processes.guard, Signal::SIGKILL).unwrap();
     assert!(driver.wait_change(crate::bench::WAIT_TIMEOUT));
-    assert_eq!(await_exit(&driver, &spec.vm), ExitReason::GuardDied);
+    assert_eq!(await_exit(&driver, &launch.vm), ExitReason::GuardDied);
     await_gone(processes.hypervisor);
-    spec.run = 2;
-    driver.launch(&spec).unwrap();
-    assert!(matches!(state(&driver, &spec.vm), VmState::Running(_)));
+    launch.run = 2;
+    driver.start(&launch).unwrap();
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
 }
 
 fn a_killed_hypervisor_is_reported(bench: &QemuBench) {
     let driver = bench.driver();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    kill(processes(bench, &spec.vm).hypervisor, Signal::SIGKILL).unwrap();
-    assert_eq!(await_exit(&driver, &spec.vm), ExitReason::Signal { signal: 9 });
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    kill(processes(bench, &launch.vm).hypervisor, Signal::SIGKILL).unwrap();
+    assert_eq!(await_exit(&driver, &launch.vm), ExitReason::Signal { signal: 9 });
 }
 
 fn a_reboot_ends_the_run(bench: &QemuBench) {
     let driver = bench.driver();
-    let spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    await_log(&driver, &spec.vm, READY);
-    driver.console(&spec.vm).unwrap().write_all(b"\nreboot -f\n").unwrap();
-    assert_eq!(await_exit(&driver, &spec.vm), ExitReason::GuestRebooted);
+    let launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    await_log(&driver, &launch.vm, READY);
+    driver.console(&launch.vm).unwrap().write_all(b"\nreboot -f\n").unwrap();
+    assert_eq!(await_exit(&driver, &launch.vm), ExitReason::GuestRebooted);
 }
 
-fn tcp(host_port: u16) -> PortForward {
+pub(crate) fn tcp(host_port: u16) -> PortForward {
     PortForward { host_addr: [127, 0, 0, 1].into(), host_port, guest_port: 80, protocol: Protocol::Tcp }
 }
 
 fn a_published_port_reaches_the_guest(bench: &QemuBench) {
     let driver = bench.driver();
-    let mut spec = bench.responsive();
+    let mut launch = bench.responsive();
     // The port is free when checked. No other program on this host is expected to take it before the launch.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    spec.publish = vec![tcp(port)];
-    driver.launch(&spec).unwrap();
-    await_log(&driver, &spec.vm, READY);
+    launch.network_cards[0].publish = vec![tcp(port)];
+    driver.start(&launch).unwrap();
+    await_log(&driver, &launch.vm, READY);
     eventually("an answer of the guest's web server", || {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.set_read_timeout(Some(std::time::Duration::from_secs(5))).ok()?;
@@ -323,17 +318,17 @@ fn a_port_in_use_fails_the_launch(bench: &QemuBench) {
     let driver = bench.driver();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    let mut spec = bench.responsive();
-    spec.publish = vec![tcp(port)];
-    let error = driver.launch(&spec).unwrap_err();
+    let mut launch = bench.responsive();
+    launch.network_cards[0].publish = vec![tcp(port)];
+    let error = driver.start(&launch).unwrap_err();
     let LaunchError::Hypervisor { detail } = &error else { panic!("{error:?}") };
     assert!(detail.contains(&format!("port tcp:127.0.0.1:{port}")), "{detail}");
-    let left = processes(bench, &spec.vm);
+    let left = processes(bench, &launch.vm);
     await_gone(left.hypervisor);
     await_gone(left.guard);
     drop(taken);
-    driver.launch(&spec).unwrap();
-    assert!(matches!(state(&driver, &spec.vm), VmState::Running(_)));
+    driver.start(&launch).unwrap();
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
 }
 
 fn a_disk_keeps_its_data_across_runs(bench: &QemuBench) {
@@ -341,14 +336,12 @@ fn a_disk_keeps_its_data_across_runs(bench: &QemuBench) {
     let base = bench.scratch().join("base, image.raw");
     let content = [&b"from-the-base"[..], &[0; (1 << 20) - 13]].concat();
     std::fs::write(&base, &content).unwrap();
-    let mut spec = bench.responsive();
-    let Boot::Kernel { root, .. } = &mut spec.boot else { panic!("the guest boots from a kernel") };
-    *root = Some(BaseDisk { path: base.clone(), format: DiskFormat::Raw, lazy: None });
-    spec.disk_bytes = Some(64 << 20);
-    spec.seed = Some(Seed { hostname: "seeded".into(), instance_id: "one".into(), ..Seed::default() });
-    driver.launch(&spec).unwrap();
-    await_log(&driver, &spec.vm, READY);
-    let vm = &spec.vm.clone();
+    let mut launch = bench.responsive();
+    launch.disks.push(Disk::new(Some(raw_image(&base)), Some(64 << 20)));
+    launch.seed = Some(Seed { hostname: "seeded".into(), instance_id: "one".into(), ..Seed::default() });
+    driver.start(&launch).unwrap();
+    await_log(&driver, &launch.vm, READY);
+    let vm = &launch.vm.clone();
     // The quotes make the echoed input differ from the printed text.
     type_line(&driver, vm, "head -c 13 /dev/vda; echo ':'base", "from-the-base:base");
     type_line(&driver, vm, "cat /sys/block/vda/size; echo ':'size", "131072\r\n:size");
@@ -358,21 +351,21 @@ fn a_disk_keeps_its_data_across_runs(bench: &QemuBench) {
     driver.stop(vm, crate::bench::WAIT_TIMEOUT).unwrap();
     assert_eq!(await_exit(&driver, vm), ExitReason::Stopped);
     assert_eq!(std::fs::read(&base).unwrap(), content, "the base was written to");
-    spec.run = 2;
-    driver.launch(&spec).unwrap();
+    launch.run = 2;
+    driver.start(&launch).unwrap();
     eventually("the second ready line", || (log_text(&driver, vm).matches(READY).count() == 2).then_some(()));
     type_line(&driver, vm, "head -c 14 /dev/vda; echo ':'again", "from-the-guest:again");
     driver.kill(vm).unwrap();
 
-    let mut other = spec.clone();
+    let mut other = launch.clone();
     other.run = 3;
-    other.disk_bytes = Some(63 << 20);
-    assert!(driver.launch(&other).unwrap_err().to_string().contains("cannot be changed"));
-    other.disk_bytes = spec.disk_bytes;
+    other.disks[0].bytes = Some(63 << 20);
+    assert!(driver.start(&other).unwrap_err().to_string().contains("cannot be changed"));
+    other.disks[0].bytes = launch.disks[0].bytes;
     let path = bench.scratch().join("another.raw");
     std::fs::write(&path, &content).unwrap();
-    other.boot = Boot::Disk(BaseDisk { path, format: DiskFormat::Raw, lazy: None });
-    assert!(driver.launch(&other).unwrap_err().to_string().contains("on top of another.raw"));
+    other.disks[0].base = Some(raw_image(path));
+    assert!(driver.start(&other).unwrap_err().to_string().contains("on top of another.raw"));
 }
 
 fn a_disk_image_boots(bench: &QemuBench) {
@@ -380,24 +373,24 @@ fn a_disk_image_boots(bench: &QemuBench) {
     let image = guest_dir().join("disk.qcow2");
     let facts = inspect_disk(&image, "qemu-img".as_ref()).unwrap();
     assert_eq!(facts.format, DiskFormat::Qcow2);
-    let mut spec = spec(4, Boot::Disk(BaseDisk { path: image, format: facts.format, lazy: None }));
-    spec.memory_mib = 256;
-    spec.disk_bytes = Some(facts.virtual_bytes + (64 << 20));
-    driver.launch(&spec).unwrap();
-    await_log(&driver, &spec.vm, READY);
-    driver.stop(&spec.vm, crate::bench::WAIT_TIMEOUT).unwrap();
-    assert_eq!(await_exit(&driver, &spec.vm), ExitReason::Stopped);
+    let mut launch = from_disk(4, BaseDisk { path: image, format: facts.format, lazy: None });
+    launch.memory_mib = 256;
+    launch.disks[0].bytes = Some(facts.virtual_bytes + (64 << 20));
+    driver.start(&launch).unwrap();
+    await_log(&driver, &launch.vm, READY);
+    driver.stop(&launch.vm, crate::bench::WAIT_TIMEOUT).unwrap();
+    assert_eq!(await_exit(&driver, &launch.vm), ExitReason::Stopped);
 }
 
 fn a_vm_with_a_damaged_guard_record_can_be_removed(bench: &QemuBench) {
     let driver = bench.driver();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    let processes = processes(bench, &spec.vm);
-    std::fs::write(bench.root().join(&spec.vm).join("guard.json"), "{\"epoch\": 1, \"ru").unwrap();
-    assert!(matches!(state(&driver, &spec.vm), VmState::Damaged { .. }));
-    assert!(matches!(driver.launch(&spec), Err(LaunchError::Unsuitable { .. })));
-    driver.remove(&spec.vm).unwrap();
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    let processes = processes(bench, &launch.vm);
+    std::fs::write(bench.root().join(&launch.vm).join("guard.json"), "{\"epoch\": 1, \"ru").unwrap();
+    assert!(matches!(state(&driver, &launch.vm), VmState::Damaged { .. }));
+    assert!(matches!(driver.start(&launch), Err(LaunchError::Unsuitable { .. })));
+    driver.remove(&launch.vm).unwrap();
     await_gone(processes.guard);
     await_gone(processes.hypervisor);
 }
@@ -412,37 +405,36 @@ fn errors_of_the_hypervisor_are_reported(bench: &QemuBench) {
     if geteuid().is_root() {
         // A folder without access for other users is also closed to the guest's user.
         set_mode(bench.scratch(), 0o700);
-        let error = driver.launch(&bench.responsive()).unwrap_err().to_string();
+        let error = driver.start(&bench.responsive()).unwrap_err().to_string();
         assert!(error.contains("others must be allowed to run"), "{error}");
     }
     set_mode(bench.scratch(), 0o755);
-    let error = driver.launch(&bench.responsive()).unwrap_err();
+    let error = driver.start(&bench.responsive()).unwrap_err();
     assert!(error.to_string().contains("test failure"), "{error}");
 }
 
 fn specs_that_do_not_fit_the_host_are_rejected(bench: &QemuBench) {
     let driver = bench.driver();
-    let refused = |change: &dyn Fn(&mut LaunchSpec)| {
-        let mut spec = bench.responsive();
-        change(&mut spec);
-        let error = driver.launch(&spec).unwrap_err();
-        driver.remove(&spec.vm).unwrap();
+    let refused = |change: &dyn Fn(&mut Launch)| {
+        let mut launch = bench.responsive();
+        change(&mut launch);
+        let error = driver.start(&launch).unwrap_err();
+        driver.remove(&launch.vm).unwrap();
         error.to_string()
     };
     let image = bench.scratch().join("image.raw");
     std::fs::write(&image, vec![0; 1 << 20]).unwrap();
-    let boot = || Boot::Disk(BaseDisk { path: image.clone(), format: DiskFormat::Raw, lazy: None });
-    let too_small = refused(&|spec| (spec.boot, spec.disk_bytes) = (boot(), Some(512)));
+    let too_small = refused(&|launch| launch.disks.push(Disk::new(Some(raw_image(&image)), Some(512))));
     assert!(too_small.contains("smaller than its image"), "{too_small}");
-    let missing = || Boot::Disk(BaseDisk { path: "/no/such/image".into(), format: DiskFormat::Qcow2, lazy: None });
-    assert!(refused(&|spec| spec.boot = missing()).contains("/no/such/image"));
+    let missing = || BaseDisk { path: "/no/such/image".into(), format: DiskFormat::Qcow2, lazy: None };
+    assert!(refused(&|launch| launch.disks.push(Disk::new(Some(missing()), None))).contains("/no/such/image"));
     let options = QemuOptions { qemu: "no-such-qemu".into(), ..QemuOptions::default() };
     let without_qemu = QemuDriver::new(bench.root(), vec!["no-such-guard".into()], options).unwrap();
-    assert!(without_qemu.launch(&bench.responsive()).unwrap_err().to_string().contains("install QEMU"));
+    assert!(without_qemu.start(&bench.responsive()).unwrap_err().to_string().contains("install QEMU"));
     let other_root = bench.scratch().join("other");
     let options = qemu_options(AcceleratorChoice::Tcg);
     let without_guard = QemuDriver::new(&other_root, vec!["no-such-guard".into()], options).unwrap();
-    without_guard.launch(&bench.responsive()).unwrap_err();
+    without_guard.start(&bench.responsive()).unwrap_err();
     let seen = state(&without_guard, &bench.responsive().vm);
     assert!(matches!(&seen, VmState::Exited { reason: ExitReason::LaunchFailed { .. }, .. }), "{seen:?}");
     let guard = |arguments: &[&str]| {

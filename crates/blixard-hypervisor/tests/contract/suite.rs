@@ -48,134 +48,134 @@ fn is_running(state: &VmState) -> bool {
 fn launches_are_listed_and_repeatable(bench: &dyn Bench) {
     let driver = bench.open();
     assert_eq!(driver.list().unwrap(), []);
-    let spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    let first = seen(&*driver, &spec.vm).unwrap();
-    assert_eq!((first.name.as_str(), first.epoch, first.run), (spec.name.as_str(), 1, 1));
+    let launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    let first = seen(&*driver, &launch.vm).unwrap();
+    assert_eq!((first.name.as_str(), first.epoch, first.run), (launch.name.as_str(), 1, 1));
     let VmState::Running(running) = &first.state else { panic!("{first:?}") };
     assert!(running.since_ms > 0 && !running.stopping);
     // The driver reports either the limits of the process or the reason why there are none.
     let confinement = &running.confinement;
     assert_eq!(confinement.privileges.is_some(), running.pid != 0);
     assert!(confinement.limits.is_some() || confinement.unlimited.as_ref().is_some_and(|why| !why.is_empty()));
-    driver.launch(&spec).unwrap();
-    assert_eq!(seen(&*driver, &spec.vm).unwrap(), first, "a repeated launch changed something");
-    await_log(&*driver, &spec.vm, READY);
+    driver.start(&launch).unwrap();
+    assert_eq!(seen(&*driver, &launch.vm).unwrap(), first, "a repeated launch changed something");
+    await_log(&*driver, &launch.vm, READY);
 }
 
 fn a_vm_outlives_its_driver(bench: &dyn Bench) {
-    let spec = bench.responsive();
-    bench.open().launch(&spec).unwrap();
+    let launch = bench.responsive();
+    bench.open().start(&launch).unwrap();
     let driver = bench.open();
-    let before = state(&*driver, &spec.vm);
+    let before = state(&*driver, &launch.vm);
     assert!(is_running(&before), "{before:?}");
-    driver.launch(&spec).unwrap();
-    assert_eq!(state(&*driver, &spec.vm), before);
-    await_log(&*driver, &spec.vm, READY);
-    driver.kill(&spec.vm).unwrap();
-    assert_eq!(await_exit(&*bench.open(), &spec.vm), ExitReason::Killed);
+    driver.start(&launch).unwrap();
+    assert_eq!(state(&*driver, &launch.vm), before);
+    await_log(&*driver, &launch.vm, READY);
+    driver.kill(&launch.vm).unwrap();
+    assert_eq!(await_exit(&*bench.open(), &launch.vm), ExitReason::Killed);
 }
 
 fn a_stop_shuts_the_guest_down(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    await_log(&*driver, &spec.vm, READY);
-    assert!(is_running(&state(&*driver, &spec.vm)));
-    driver.stop(&spec.vm, WAIT_TIMEOUT).unwrap();
-    let reason = await_exit(&*driver, &spec.vm);
-    assert_eq!(reason, ExitReason::Stopped, "console output: {}", log_text(&*driver, &spec.vm));
-    driver.stop(&spec.vm, WAIT_TIMEOUT).unwrap();
+    let launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    await_log(&*driver, &launch.vm, READY);
+    assert!(is_running(&state(&*driver, &launch.vm)));
+    driver.stop(&launch.vm, WAIT_TIMEOUT).unwrap();
+    let reason = await_exit(&*driver, &launch.vm);
+    assert_eq!(reason, ExitReason::Stopped, "console output: {}", log_text(&*driver, &launch.vm));
+    driver.stop(&launch.vm, WAIT_TIMEOUT).unwrap();
 }
 
 fn an_ignored_stop_is_forced(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
     let ordered = Instant::now();
-    driver.stop(&spec.vm, Duration::from_millis(700)).unwrap();
-    match state(&*driver, &spec.vm) {
+    driver.stop(&launch.vm, Duration::from_millis(700)).unwrap();
+    match state(&*driver, &launch.vm) {
         VmState::Running(running) => assert!(running.stopping),
         state => panic!("{state:?}"),
     }
-    assert_eq!(await_exit(&*driver, &spec.vm), ExitReason::Forced { timeout_ms: 700 });
+    assert_eq!(await_exit(&*driver, &launch.vm), ExitReason::Forced { timeout_ms: 700 });
     assert!(ordered.elapsed() >= Duration::from_millis(700), "it was forced off before its timeout");
 }
 
 fn a_second_stop_shortens_the_timeout(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    driver.stop(&spec.vm, Duration::from_secs(3600)).unwrap();
-    driver.stop(&spec.vm, Duration::ZERO).unwrap();
-    let reason = await_exit(&*driver, &spec.vm);
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    driver.stop(&launch.vm, Duration::from_secs(3600)).unwrap();
+    driver.stop(&launch.vm, Duration::ZERO).unwrap();
+    let reason = await_exit(&*driver, &launch.vm);
     assert!(matches!(reason, ExitReason::Forced { timeout_ms: 0..60_000 }), "{reason:?}");
 }
 
 fn a_kill_ends_at_once(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    driver.kill(&spec.vm).unwrap();
-    let state = state(&*driver, &spec.vm);
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    driver.kill(&launch.vm).unwrap();
+    let state = state(&*driver, &launch.vm);
     assert!(matches!(state, VmState::Exited { reason: ExitReason::Killed, .. }), "{state:?}");
-    driver.kill(&spec.vm).unwrap();
+    driver.kill(&launch.vm).unwrap();
 }
 
 fn a_guest_can_shut_itself_down(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    await_log(&*driver, &spec.vm, READY);
-    assert!(is_running(&state(&*driver, &spec.vm)));
-    driver.console(&spec.vm).unwrap().write_all(b"\npoweroff -f\n").unwrap();
+    let launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    await_log(&*driver, &launch.vm, READY);
+    assert!(is_running(&state(&*driver, &launch.vm)));
+    driver.console(&launch.vm).unwrap().write_all(b"\npoweroff -f\n").unwrap();
     assert!(driver.wait_change(WAIT_TIMEOUT), "the end was not reported");
-    assert_eq!(await_exit(&*driver, &spec.vm), ExitReason::GuestShutdown);
+    assert_eq!(await_exit(&*driver, &launch.vm), ExitReason::GuestShutdown);
 }
 
 fn old_orders_are_refused(bench: &dyn Bench) {
     let driver = bench.open();
-    let mut spec = bench.unresponsive();
-    (spec.epoch, spec.run) = (5, 2);
-    driver.launch(&spec).unwrap();
-    let launch = |epoch, run| {
-        let mut spec = spec.clone();
-        (spec.epoch, spec.run) = (epoch, run);
-        driver.launch(&spec)
+    let mut launch = bench.unresponsive();
+    (launch.epoch, launch.run) = (5, 2);
+    driver.start(&launch).unwrap();
+    let start = |epoch, run| {
+        let mut launch = launch.clone();
+        (launch.epoch, launch.run) = (epoch, run);
+        driver.start(&launch)
     };
-    assert!(matches!(launch(4, 9), Err(LaunchError::Stale { epoch: 5, run: 2 })));
-    assert!(matches!(launch(5, 3), Err(LaunchError::AnotherRun { epoch: 5, run: 2 })));
-    driver.kill(&spec.vm).unwrap();
-    assert!(matches!(launch(5, 1), Err(LaunchError::Stale { epoch: 5, run: 2 })));
-    launch(6, 1).unwrap();
-    let seen = seen(&*driver, &spec.vm).unwrap();
+    assert!(matches!(start(4, 9), Err(LaunchError::Stale { epoch: 5, run: 2 })));
+    assert!(matches!(start(5, 3), Err(LaunchError::AnotherRun { epoch: 5, run: 2 })));
+    driver.kill(&launch.vm).unwrap();
+    assert!(matches!(start(5, 1), Err(LaunchError::Stale { epoch: 5, run: 2 })));
+    start(6, 1).unwrap();
+    let seen = seen(&*driver, &launch.vm).unwrap();
     assert_eq!((seen.epoch, seen.run, is_running(&seen.state)), (6, 1, true));
     assert_eq!(seen.last_exit, Some(ExitReason::Killed));
 }
 
 fn a_failed_launch_has_a_reason_and_can_be_repeated(bench: &dyn Bench) {
     let driver = bench.open();
-    let (spec, word) = bench.failing();
+    let (launch, word) = bench.failing();
     for _ in 0..2 {
-        let error = driver.launch(&spec).unwrap_err().to_string();
+        let error = driver.start(&launch).unwrap_err().to_string();
         assert!(error.contains(word), "{error}");
     }
-    match state(&*driver, &spec.vm) {
+    match state(&*driver, &launch.vm) {
         VmState::Exited { reason: ExitReason::LaunchFailed { detail }, .. } => {
             assert!(detail.contains(word), "{detail}");
         }
         state => panic!("{state:?}"),
     }
-    assert!(matches!(driver.console(&spec.vm), Err(ConsoleError::NotRunning)));
+    assert!(matches!(driver.console(&launch.vm), Err(ConsoleError::NotRunning)));
 }
 
 fn a_console_serves_several_viewers(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    await_log(&*driver, &spec.vm, READY);
-    let mut one = driver.console(&spec.vm).unwrap();
-    let mut two = driver.console(&spec.vm).unwrap();
+    let launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    await_log(&*driver, &launch.vm, READY);
+    let mut one = driver.console(&launch.vm).unwrap();
+    let mut two = driver.console(&launch.vm).unwrap();
     // Both viewers receive the earlier output.
     expect(&mut one, READY);
     expect(&mut two, READY);
@@ -185,11 +185,11 @@ fn a_console_serves_several_viewers(bench: &dyn Bench) {
     drop(one);
     two.write_all(b"echo after\n").unwrap();
     expect(&mut two, "after");
-    driver.kill(&spec.vm).unwrap();
+    driver.kill(&launch.vm).unwrap();
     // The stream ends with the vm.
     two.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     two.read_to_end(&mut vec![]).unwrap();
-    assert!(matches!(driver.console(&spec.vm), Err(ConsoleError::NotRunning)));
+    assert!(matches!(driver.console(&launch.vm), Err(ConsoleError::NotRunning)));
 }
 
 /// Reads until the output contains a text.
@@ -206,23 +206,23 @@ fn expect(viewer: &mut UnixStream, text: &str) {
 
 fn the_log_continues_across_runs(bench: &dyn Bench) {
     let driver = bench.open();
-    let mut spec = bench.responsive();
-    driver.launch(&spec).unwrap();
-    await_log(&*driver, &spec.vm, READY);
-    driver.kill(&spec.vm).unwrap();
-    let first = log_text(&*driver, &spec.vm);
-    let span = driver.log_span(&spec.vm).unwrap();
+    let mut launch = bench.responsive();
+    driver.start(&launch).unwrap();
+    await_log(&*driver, &launch.vm, READY);
+    driver.kill(&launch.vm).unwrap();
+    let first = log_text(&*driver, &launch.vm);
+    let span = driver.log_span(&launch.vm).unwrap();
     assert_eq!((span.oldest, span.end), (LogPosition(0), LogPosition(first.len() as u64)));
-    spec.run = 2;
-    driver.launch(&spec).unwrap();
+    launch.run = 2;
+    driver.start(&launch).unwrap();
     let mut at = span.end;
     let mut second = vec![];
     eventually("the second run in the log", || {
-        let chunk = driver.read_log(&spec.vm, at, 7).unwrap();
+        let chunk = driver.read_log(&launch.vm, at, 7).unwrap();
         assert_eq!(chunk.start, at);
         at = chunk.next;
         second.extend_from_slice(&chunk.bytes);
-        while let Ok(chunk) = driver.read_log(&spec.vm, at, 4096)
+        while let Ok(chunk) = driver.read_log(&launch.vm, at, 4096)
             && !chunk.bytes.is_empty()
         {
             at = chunk.next;
@@ -230,65 +230,65 @@ fn the_log_continues_across_runs(bench: &dyn Bench) {
         }
         String::from_utf8_lossy(&second).contains(READY).then_some(())
     });
-    assert_eq!(log_text(&*driver, &spec.vm).matches(READY).count(), 2);
+    assert_eq!(log_text(&*driver, &launch.vm).matches(READY).count(), 2);
 }
 
 fn remove_deletes_all_files(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
-    let dir = bench.root().join(&spec.vm);
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    let dir = bench.root().join(&launch.vm);
     assert!(dir.is_dir());
-    driver.remove(&spec.vm).unwrap();
+    driver.remove(&launch.vm).unwrap();
     assert!(!dir.exists());
-    assert_eq!(seen(&*driver, &spec.vm), None);
-    driver.remove(&spec.vm).unwrap();
+    assert_eq!(seen(&*driver, &launch.vm), None);
+    driver.remove(&launch.vm).unwrap();
     // A new vm with the id of a removed one starts without any old state, even with a lower epoch.
-    driver.launch(&spec).unwrap();
-    assert!(is_running(&state(&*driver, &spec.vm)));
+    driver.start(&launch).unwrap();
+    assert!(is_running(&state(&*driver, &launch.vm)));
 }
 
 fn a_damaged_record_does_not_affect_other_vms(bench: &dyn Bench) {
     let driver = bench.open();
-    let spec = bench.unresponsive();
-    driver.launch(&spec).unwrap();
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
     let damaged = "dddddddd";
     let dir = bench.root().join(damaged);
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(dir.join("spec.json"), "{\"vm\": \"ddd").unwrap();
     let VmState::Damaged { detail } = state(&*driver, damaged) else { panic!("the vm is not listed as damaged") };
     assert!(detail.contains("spec.json"), "{detail}");
-    assert!(is_running(&state(&*driver, &spec.vm)));
+    assert!(is_running(&state(&*driver, &launch.vm)));
     let mut again = bench.unresponsive();
     again.vm = damaged.into();
-    assert!(matches!(driver.launch(&again), Err(LaunchError::Unsuitable { .. })));
+    assert!(matches!(driver.start(&again), Err(LaunchError::Unsuitable { .. })));
     driver.remove(damaged).unwrap();
-    driver.launch(&again).unwrap();
+    driver.start(&again).unwrap();
 }
 
 fn several_vms_start_at_once(bench: &dyn Bench) {
     let driver = bench.open();
-    let specs = [10, 11, 12].map(|number| {
-        let mut spec = bench.unresponsive();
-        spec.vm = format!("{number}{}", &spec.vm[2..]);
-        spec
+    let launches = [10, 11, 12].map(|number| {
+        let mut launch = bench.unresponsive();
+        launch.vm = format!("{number}{}", &launch.vm[2..]);
+        launch
     });
     let driver = &*driver;
     std::thread::scope(|scope| {
-        for spec in &specs {
+        for launch in &launches {
             // Each vm is launched twice: the second call finds it running.
-            scope.spawn(move || driver.launch(spec).unwrap());
-            scope.spawn(move || driver.launch(spec).unwrap());
+            scope.spawn(move || driver.start(launch).unwrap());
+            scope.spawn(move || driver.start(launch).unwrap());
         }
         // During the launches each vm is listed as starting or running, never as failed.
-        while driver.list().unwrap().iter().filter(|seen| is_running(&seen.state)).count() < specs.len() {
+        while driver.list().unwrap().iter().filter(|seen| is_running(&seen.state)).count() < launches.len() {
             for seen in driver.list().unwrap() {
                 assert!(matches!(seen.state, VmState::Starting | VmState::Running(_)), "{seen:?}");
             }
         }
     });
-    for spec in &specs {
-        driver.kill(&spec.vm).unwrap();
+    for launch in &launches {
+        driver.kill(&launch.vm).unwrap();
     }
 }
 
@@ -306,8 +306,8 @@ fn calls_for_unknown_vms_fail(bench: &dyn Bench) {
 
 fn an_invalid_spec_is_rejected(bench: &dyn Bench) {
     let driver: Box<dyn Driver> = bench.open();
-    let mut spec = bench.responsive();
-    spec.vcpus = 0;
-    assert!(matches!(driver.launch(&spec), Err(LaunchError::Spec(_))));
+    let mut launch = bench.responsive();
+    launch.vcpus = 0;
+    assert!(matches!(driver.start(&launch), Err(LaunchError::Spec(_))));
     assert_eq!(driver.list().unwrap(), []);
 }

@@ -7,7 +7,7 @@ use blixard_core::{Action, Actor, Change, Command, ImageId, Need, Order, VmId};
 use blixard_hypervisor::LaunchError;
 use tracing::{Instrument, info_span};
 
-use super::launch::{LaunchNumbers, in_run, launch_spec};
+use super::launch::{LaunchNumbers, describe, image_files};
 use super::observe::LaunchFailure;
 use super::sources::sources;
 use super::{Agent, AgentState};
@@ -133,17 +133,19 @@ impl Agent {
         let launch = || info_span!(target: trace::TARGET, "launch", %vm, epoch, run);
         let span = trace::under(self.inner.raft.trace_of(vm), launch);
         let action = async move |agent: Self| {
-            let (record, equipment) =
-                agent.inner.raft.read(|state| in_run(state, vm, run)).context("the vm no longer exists")?;
+            let record =
+                agent.inner.raft.read(|state| state.vms.get(&vm).cloned()).context("the vm no longer exists")?;
             let manifest =
                 agent.inner.raft.read(|state| state.images.get(&record.spec.image).map(|i| i.manifest.clone()));
             let manifest = manifest.context("the image is no longer in the catalog")?;
-            let times = LaunchNumbers { epoch, run, restarts };
-            let (images, disks) = (&agent.inner.images, &agent.inner.disks);
-            let spec = launch_spec(images, disks, &record, &manifest, times).await?;
+            let files = image_files(&agent.inner.images, &agent.inner.disks, &record, &manifest).await?;
+            let numbers = LaunchNumbers { epoch, run, restarts };
+            let launch = agent.inner.raft.read(|state| describe(state, vm, numbers, files));
+            let launch = launch.context("the vm no longer exists")?;
+
             tracing::info!(%vm, name = %record.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
-            let launch = agent.blocking(move |driver| driver.launch_with(&spec, &equipment));
+            let launch = agent.blocking(move |driver| driver.start(&launch));
             let launched = launch.instrument(trace::here(|| info_span!(target: trace::TARGET, "driver"))).await;
             metrics.launches.get_or_create(&outcome(launched.is_ok())).inc();
             launched?;

@@ -1,4 +1,4 @@
-//! Converts a vm of the replicated state into the launch spec for the driver.
+//! Converts a vm of the replicated state into a launch for the driver.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -9,7 +9,9 @@ use blixard_core::{
 };
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
-use hypervisor::{BaseDisk, Boot, Equipment, InspectError, LaunchSpec, LazyBase, PortForward, SeedFile, SpecError};
+use hypervisor::{
+    BaseDisk, Disk, InspectError, Kernel, Launch, LazyBase, NetworkCard, PortForward, SeedFile, SpecError,
+};
 
 use crate::lazy::LazyDisks;
 use blixard_api::ssh;
@@ -23,15 +25,20 @@ pub(super) struct LaunchNumbers {
     pub(super) restarts: u32,
 }
 
-/// Returns the launch spec of a vm. It names the image's files in the blob store. For a vm that boots lazily from an
-/// incomplete image, it names a server for the disk.
-pub(super) async fn launch_spec(
+/// Files of a VM's image on this host.
+pub(super) struct ImageFiles {
+    kernel: Option<Kernel>,
+    disk: Option<BaseDisk>,
+}
+
+/// Finds the files of a VM's image in the blob store. For a VM that boots lazily from an incomplete image, it starts a
+/// server for the disk.
+pub(super) async fn image_files(
     images: &Images,
     disks: &LazyDisks,
     vm: &Vm,
     manifest: &Manifest,
-    times: LaunchNumbers,
-) -> anyhow::Result<LaunchSpec> {
+) -> anyhow::Result<ImageFiles> {
     let is_lazy = vm.spec.is_lazy(manifest) && !images.is_complete(manifest).await;
     let path = async |part: &Part| images.path(part.hash).await.context("find the image's file");
     let disk = async |disk: &DiskPart| {
@@ -44,22 +51,33 @@ pub(super) async fn launch_spec(
         let lazy = LazyBase { server, virtual_bytes: disk.virtual_bytes, patience_s };
         Ok(BaseDisk { path: images.place(disk.part.hash), format, lazy: Some(lazy) })
     };
-    let boot = match manifest {
-        Manifest::Disk(base) => Boot::Disk(disk(base).await?),
-        Manifest::Kernel { kernel, initrd, root, cmdline } => Boot::Kernel {
-            kernel: path(kernel).await?,
-            initrd: match initrd {
-                Some(initrd) => Some(path(initrd).await?),
-                None => None,
-            },
-            cmdline: cmdline.clone(),
-            root: match root {
-                Some(root) => Some(disk(root).await?),
-                None => None,
-            },
-        },
-    };
-    Ok(build_spec(vm.id, &vm.name, &vm.spec, boot, times))
+
+    let mut files = ImageFiles { kernel: None, disk: None };
+    if let Manifest::Kernel { kernel, initrd, cmdline, .. } = manifest {
+        let initrd = match initrd {
+            Some(initrd) => Some(path(initrd).await?),
+            None => None,
+        };
+        files.kernel = Some(Kernel::new(path(kernel).await?, initrd, cmdline));
+    }
+    if let Some(part) = manifest.disk() {
+        files.disk = Some(disk(&part).await?);
+    }
+    Ok(files)
+}
+
+/// Describes a run of a VM. Returns none if the state no longer has the VM.
+pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: ImageFiles) -> Option<Launch> {
+    let vm = state.vms.get(&id)?;
+    let (size, mode) = (state.size_in_run(vm, numbers.run), state.boot_mode(vm));
+    let mut launch = launch_of_spec(id, &vm.name, &vm.spec, files, mode.cdrom);
+
+    (launch.epoch, launch.run, launch.restarts) = (numbers.epoch, numbers.run, numbers.restarts);
+    (launch.vcpus, launch.memory_mib) = (size.vcpus, size.memory_mib);
+    launch.uefi = mode.firmware == Firmware::Uefi;
+    launch.screen = mode.cdrom || state.options_of(vm).screen;
+    launch.login_authority = login_authority(state, vm).map(|authority| authority.public_key().to_string());
+    Some(launch)
 }
 
 /// Rejects a vm that no driver would launch, before it is created.
@@ -69,41 +87,38 @@ pub(super) async fn launch_spec(
 pub(crate) fn check(id: VmId, name: &VmName, spec: &VmSpec, manifest: &Manifest) -> Result<(), SpecError> {
     // The real paths are only known at the launch.
     let path = || PathBuf::from("/image");
-    let disk = || BaseDisk { path: path(), format: hypervisor::DiskFormat::Raw, lazy: None };
-    let boot = match manifest {
-        Manifest::Disk(_) => Boot::Disk(disk()),
-        Manifest::Kernel { initrd, root, cmdline, .. } => Boot::Kernel {
-            kernel: path(),
-            initrd: initrd.as_ref().map(|_| path()),
-            cmdline: cmdline.clone(),
-            root: root.as_ref().map(|_| disk()),
-        },
+    let disk = manifest.disk().map(|disk| BaseDisk { path: path(), format: disk_format(&disk), lazy: None });
+    let kernel = match manifest {
+        Manifest::Disk(_) => None,
+        Manifest::Kernel { initrd, cmdline, .. } => Some(Kernel::new(path(), initrd.as_ref().map(|_| path()), cmdline)),
     };
-    build_spec(id, name, spec, boot, LaunchNumbers { epoch: 1, run: 1, restarts: 0 }).validate()
+    launch_of_spec(id, name, spec, ImageFiles { kernel, disk }, false).validate()
 }
 
-fn build_spec(id: VmId, name: &VmName, spec: &VmSpec, boot: Boot, times: LaunchNumbers) -> LaunchSpec {
-    let LaunchNumbers { epoch, run, restarts } = times;
-    LaunchSpec {
-        vm: id.to_string(),
-        name: name.to_string(),
-        epoch,
-        run,
-        restarts,
-        vcpus: spec.vcpus,
-        memory_mib: spec.memory_mib,
-        boot,
-        disk_bytes: disk_bytes(spec),
-        seed: Some(hypervisor::Seed {
-            hostname: name.to_string(),
-            user_data: spec.seed.user_data.clone(),
-            ssh_keys: spec.seed.ssh_keys.clone(),
-            instance_id: id.to_string(),
-            files: spec.config_files.iter().map(seed_file).collect(),
-        }),
-        publish: port_forwards(spec),
-        mac: mac_address(id),
+/// Returns the parts of a launch that are known before the VM is in the state.
+fn launch_of_spec(id: VmId, name: &VmName, spec: &VmSpec, files: ImageFiles, is_cdrom: bool) -> Launch {
+    let mut launch = Launch::new(id.to_string(), name.to_string(), spec.vcpus, spec.memory_mib);
+    launch.uuid = Some(system_uuid(id));
+    launch.kernel = files.kernel;
+
+    let (base, cdrom) = if is_cdrom { (None, files.disk) } else { (files.disk, None) };
+    launch.cdrom = cdrom;
+    if base.is_some() || disk_bytes(spec).is_some() {
+        launch.disks.push(Disk::new(base, disk_bytes(spec)));
     }
+
+    let mut card = NetworkCard::new(mac_address(id));
+    card.publish = port_forwards(spec);
+    launch.network_cards.push(card);
+
+    launch.seed = Some(hypervisor::Seed {
+        hostname: name.to_string(),
+        user_data: spec.seed.user_data.clone(),
+        ssh_keys: spec.seed.ssh_keys.clone(),
+        instance_id: id.to_string(),
+        files: spec.config_files.iter().map(seed_file).collect(),
+    });
+    launch
 }
 
 pub(super) fn port_forwards(spec: &VmSpec) -> Vec<PortForward> {
@@ -121,20 +136,6 @@ pub(super) fn port_forwards(spec: &VmSpec) -> Vec<PortForward> {
 
 pub(super) fn disk_bytes(spec: &VmSpec) -> Option<u64> {
     (spec.disk_mib > 0).then_some(spec.disk_mib << 20)
-}
-
-/// Returns a vm with the size that it has in a run, and its equipment.
-pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, Equipment)> {
-    let mut vm = state.vms.get(&id)?.clone();
-    let (size, mode, options) = (state.size_in_run(&vm, run), state.boot_mode(&vm), state.options_of(&vm));
-    (vm.spec.vcpus, vm.spec.memory_mib) = (size.vcpus, size.memory_mib);
-    let mut equipment = Equipment::default();
-    equipment.uefi = mode.firmware == Firmware::Uefi;
-    equipment.cdrom = mode.cdrom;
-    equipment.screen = mode.cdrom || options.screen;
-    equipment.uuid = Some(system_uuid(id));
-    equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key().to_string());
-    Some((vm, equipment))
 }
 
 /// Returns the key that signs logins to a vm's guest, unless its user has turned them off.

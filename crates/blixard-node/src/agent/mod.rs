@@ -354,12 +354,20 @@ impl Drop for Importing {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
-    use blixard_hypervisor::FakeDriver;
+    use blixard_hypervisor::{FakeDriver, Kernel, Launch, MEMORY_MIB_MIN, NetworkCard};
     use tokio::sync::oneshot;
 
     use super::*;
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
+
+    /// Returns a launch that the fake driver accepts.
+    pub(crate) fn small_launch() -> Launch {
+        let mut launch = Launch::new("01", "web", 1, MEMORY_MIB_MIN);
+        launch.kernel = Some(Kernel::new("/kernel", None, ""));
+        launch.network_cards.push(NetworkCard::new([0x52, 0x54, 0, 1, 2, 3]));
+        launch
+    }
 
     /// Creates an agent with the fake driver.
     pub(crate) fn agent(node: &TestNode, raft: Raft) -> Agent {

@@ -88,10 +88,10 @@ fn has_guests(driver: &dyn Driver) -> bool {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use blixard_hypervisor::{Boot, FakeDriver, LaunchSpec, MEMORY_MIB_MIN, VmState};
+    use blixard_hypervisor::{FakeDriver, VmState};
 
     use super::*;
-    use crate::agent::tests::agent;
+    use crate::agent::tests::{agent, small_launch};
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
 
@@ -113,21 +113,7 @@ mod tests {
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
         let agent = agent(&node, raft);
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
-        let spec = LaunchSpec {
-            vm: "01".into(),
-            name: "web".into(),
-            epoch: 1,
-            run: 1,
-            restarts: 0,
-            vcpus: 1,
-            memory_mib: MEMORY_MIB_MIN,
-            boot: Boot::Kernel { kernel: "/kernel".into(), initrd: None, cmdline: String::new(), root: None },
-            disk_bytes: None,
-            seed: None,
-            publish: vec![],
-            mac: [0x52, 0x54, 0, 1, 2, 3],
-        };
-        driver.launch(&spec).unwrap();
+        driver.start(&small_launch()).unwrap();
         release_vms(&agent, &driver, false).await;
         assert!(matches!(driver.list().unwrap()[0].state, VmState::Exited { .. }));
     }

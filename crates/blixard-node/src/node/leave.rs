@@ -80,11 +80,11 @@ async fn wait_for_group(me: &ThisNode) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use blixard_core::ClusterId;
-    use blixard_hypervisor::{Boot, FakeDriver, LaunchSpec, MEMORY_MIB_MIN, VmState};
+    use blixard_hypervisor::{FakeDriver, VmState};
 
     use super::super::upkeep::tests::record;
     use super::*;
-    use crate::agent::tests::agent;
+    use crate::agent::tests::{agent, small_launch};
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
 
@@ -98,21 +98,7 @@ mod tests {
         let me = ThisNode { record: record(id, transport.id()), cluster, transport, raft };
         let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
-        let spec = LaunchSpec {
-            vm: "01".into(),
-            name: "web".into(),
-            epoch: 1,
-            run: 1,
-            restarts: 0,
-            vcpus: 1,
-            memory_mib: MEMORY_MIB_MIN,
-            boot: Boot::Kernel { kernel: "/kernel".into(), initrd: None, cmdline: String::new(), root: None },
-            disk_bytes: None,
-            seed: None,
-            publish: vec![],
-            mac: [0x52, 0x54, 0, 1, 2, 3],
-        };
-        driver.launch(&spec).unwrap();
+        driver.start(&small_launch()).unwrap();
         let is_running = || driver.list().unwrap().iter().any(|vm| matches!(vm.state, VmState::Running(_)));
         assert!(is_running());
 

@@ -1,0 +1,284 @@
+//! Machine record: the exact virtual hardware of one run.
+//!
+//! The driver chooses the hardware once, from the launch and this host, and stores it in the VM's folder. A hot plug
+//! updates it. It names no file and no port of the host, so it gives the same hardware on any host that has its machine
+//! type.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use crate::folder::{Folder, MACHINE_FILE, read_record, write_record};
+use crate::launch::Launch;
+use crate::observed::Accelerator;
+use crate::qmp::commands::CpuAddress;
+
+/// Machine type without firmware and PCI, for kernels that are started directly. QEMU has no versions of it.
+pub(super) const MICROVM: &str = "microvm";
+/// QEMU's alias of the newest version of the standard PC.
+pub(super) const Q35: &str = "q35";
+
+/// Emulated CPU of level x86-64-v3, which the RHEL family requires since version 10. QEMU before version 7.2 lacks the
+/// features that this level adds. On a model of Intel, Linux would isolate its page tables, which doubles the time of an
+/// emulated boot. `check=off` silences the warnings about features that QEMU cannot emulate.
+const EMULATED_CPU: &str = "EPYC-v1,svm=off,check=off";
+
+/// Least memory of a guest that gets room to grow. Linux sets 64 MiB aside when it may get memory above 4 GiB.
+const ROOM_FROM_MIB: u64 = 1024;
+/// Most CPUs that there is room for. Linux sets memory aside for each.
+const VCPUS_MAX: u32 = 64;
+/// Most memory that there is room for, and the bits of an address that it needs together with the PCI devices.
+const MEMORY_MIB_MAX: u64 = 256 << 10;
+const ADDRESS_BITS_MIN: u32 = 39;
+/// Number of times that memory can be added.
+const MEMORY_SLOTS: u32 = 16;
+
+/// Facts about the host that the hardware depends on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Host {
+    pub(super) accelerator: Accelerator,
+    /// Frequency of this host's time stamp counter, if it is known.
+    pub(super) tsc_khz: Option<u64>,
+    /// Newest version of the standard PC, such as `pc-q35-10.0`.
+    pub(super) pc_type: String,
+    pub(super) has_microvm: bool,
+    /// True when QEMU can show a screen by VNC.
+    pub(super) has_vnc: bool,
+    pub(super) room: Room,
+}
+
+/// Size up to which guests can grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Room {
+    pub(super) vcpus: u32,
+    pub(super) memory_mib: u64,
+}
+
+impl Room {
+    /// Returns the room on a host of this size, whose CPUs are described by the text of `/proc/cpuinfo`.
+    pub(super) fn on_host(cores: u32, memory_mib: u64, cpuinfo: &str) -> Self {
+        let sizes = cpuinfo.lines().find_map(|line| line.strip_prefix("address sizes")?.split_once(':'));
+        let bits = sizes.and_then(|(_, sizes)| sizes.split_whitespace().next()?.parse::<u32>().ok());
+        let memory_mib = if bits >= Some(ADDRESS_BITS_MIN) { memory_mib.min(MEMORY_MIB_MAX) } else { 0 };
+        Self { vcpus: cores.min(VCPUS_MAX), memory_mib }
+    }
+}
+
+/// Virtual hardware of one run. A new field needs `#[serde(default)]`, because guests outlive an upgrade.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Machine {
+    /// QEMU's name of the machine type, with its version.
+    pub(super) machine_type: String,
+    pub(super) accelerator: Accelerator,
+    /// QEMU's name of the CPU model, with its features.
+    pub(super) cpu: String,
+    /// CPUs at the start of the run.
+    pub(super) vcpus: u32,
+    /// Number up to which CPUs can be added, if they can.
+    pub(super) vcpus_max: Option<u32>,
+    /// Memory at the start of the run.
+    pub(super) memory_mib: u64,
+    pub(super) memory_room: Option<MemoryRoom>,
+    pub(super) uuid: Option<[u8; 16]>,
+    pub(super) has_uefi: bool,
+    /// Complete arguments of a kernel that is started directly. Without them, the firmware starts a boot loader.
+    pub(super) kernel_arguments: Option<String>,
+    /// Devices in the order of their addresses.
+    pub(super) devices: Vec<Device>,
+    /// CPUs that were added during the run.
+    pub(super) plugged_cpus: Vec<PluggedCpu>,
+    /// Memory that was added during the run.
+    pub(super) dimms: Vec<Dimm>,
+}
+
+/// Room for DIMMs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemoryRoom {
+    pub(super) slots: u32,
+    /// Limit of all memory of the guest.
+    pub(super) max_mib: u64,
+}
+
+/// Device of a machine. An `index` is a position in a list of the [`Launch`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "device", rename_all = "snake_case")]
+pub(super) enum Device {
+    Disk {
+        index: usize,
+        is_boot_disk: bool,
+    },
+    SeedDisk,
+    NetworkCard {
+        index: usize,
+        mac: [u8; 6],
+    },
+    RandomSource,
+    /// Serial controller with the port of the guest agent.
+    AgentChannel,
+    Cdrom,
+    VideoCard {
+        has_vnc: bool,
+    },
+    /// USB controller with a tablet.
+    Tablet,
+    /// Device through which the guest reports a panic. QEMU then ends.
+    Panic,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PluggedCpu {
+    /// QEMU's device type.
+    pub(super) driver: String,
+    pub(super) address: CpuAddress,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Dimm {
+    /// Id of the memory backend. A migration finds the memory by it.
+    pub(super) backend: String,
+    pub(super) bytes: u64,
+    pub(super) slot: u32,
+    /// Physical address in the guest.
+    pub(super) address: u64,
+}
+
+impl Machine {
+    /// Chooses the hardware for a launch on a host.
+    pub(super) fn new(launch: &Launch, host: &Host) -> Self {
+        let is_microvm = launch.kernel.is_some() && host.has_microvm && !launch.screen && !launch.uefi;
+        let has_kvm = host.accelerator == Accelerator::Kvm;
+        let room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB { host.room } else { Room::default() };
+
+        Self {
+            machine_type: if is_microvm { MICROVM } else { &host.pc_type }.to_owned(),
+            accelerator: host.accelerator,
+            cpu: if has_kvm { "host" } else { EMULATED_CPU }.to_owned(),
+            vcpus: launch.vcpus,
+            // Without KVM, Linux 6.12 ignores the room for CPUs.
+            vcpus_max: (room.vcpus > launch.vcpus && has_kvm).then_some(room.vcpus),
+            // With exactly 2 GiB, a microvm gets its initial ramdisk at the very end of the memory, where the firmware
+            // overwrites it. With other sizes, QEMU's loader moves it.
+            memory_mib: if is_microvm && launch.memory_mib == 2048 { 2047 } else { launch.memory_mib },
+            memory_room: (room.memory_mib > launch.memory_mib)
+                .then_some(MemoryRoom { slots: MEMORY_SLOTS, max_mib: room.memory_mib }),
+            uuid: launch.uuid,
+            has_uefi: launch.uefi,
+            kernel_arguments: launch.kernel.as_ref().map(|kernel| kernel_arguments(&kernel.cmdline, host)),
+            devices: devices(launch, host, is_microvm),
+            plugged_cpus: vec![],
+            dimms: vec![],
+        }
+    }
+
+    pub(super) fn is_microvm(&self) -> bool {
+        self.machine_type == MICROVM
+    }
+
+    /// Reads the record of the last run. Returns none if a release without machine records has launched it.
+    pub(super) fn read(folder: &Folder) -> io::Result<Option<Self>> {
+        // Such a release leaves the record of an earlier run in the folder.
+        if !folder.plan().map_err(io::Error::other)?.is_some_and(|plan| plan.has_machine_record) {
+            return Ok(None);
+        }
+        read_record(&folder.path().join(MACHINE_FILE))
+    }
+
+    pub(super) fn write(&self, folder: &Folder) -> io::Result<()> {
+        write_record(&folder.path().join(MACHINE_FILE), self)
+    }
+}
+
+/// Lists the devices of a launch. Guests name their disks and network cards by addresses, which follow from this order.
+/// So new devices go to the end.
+fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
+    let has_boot_loader = launch.kernel.is_none();
+    let disk = |index| Device::Disk { index, is_boot_disk: has_boot_loader && index == 0 };
+    let cards = launch.network_cards.iter().enumerate();
+
+    let mut devices: Vec<Device> = (0..launch.disks.len()).map(disk).collect();
+    devices.extend(launch.seed.is_some().then_some(Device::SeedDisk));
+    devices.extend(cards.map(|(index, card)| Device::NetworkCard { index, mac: card.mac }));
+    devices.extend([Device::RandomSource, Device::AgentChannel]);
+    devices.extend(launch.cdrom.is_some().then_some(Device::Cdrom));
+    // GRUB's graphical terminal hangs or resets the machine if there is no video card.
+    devices.extend((has_boot_loader || launch.screen).then_some(Device::VideoCard { has_vnc: host.has_vnc }));
+    devices.extend(launch.screen.then_some(Device::Tablet));
+    devices.extend((!is_microvm).then_some(Device::Panic));
+    devices
+}
+
+/// Adds the kernel arguments that the machine needs to the user's, unless the user has set them.
+fn kernel_arguments(cmdline: &str, host: &Host) -> String {
+    let mut arguments: Vec<String> = cmdline.split_whitespace().map(str::to_owned).collect();
+    // Arguments after a double dash are for the init program instead of the kernel.
+    let kernel_end = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
+    let for_init = arguments.split_off(kernel_end);
+
+    let mut wanted = vec![("console=", "console=ttyS0".to_owned()), ("panic=", "panic=-1".into())];
+    // The machine has no reset line, so the kernel resets it with a triple fault.
+    wanted.push(("reboot=", "reboot=t".into()));
+    if let (Accelerator::Tcg, Some(khz)) = (host.accelerator, host.tsc_khz) {
+        // The machine has one slow timer. On a busy host, a kernel that calibrates the counter against it never
+        // finishes. Without the second argument the guest distrusts the counter, and its clock falls behind.
+        wanted.push(("tsc_early_khz=", format!("tsc_early_khz={khz}")));
+        wanted.push(("tsc=", "tsc=reliable".into()));
+    }
+
+    for (key, argument) in wanted {
+        if !arguments.iter().any(|named| named.starts_with(key)) {
+            arguments.push(argument);
+        }
+    }
+    arguments.extend(for_init);
+    arguments.join(" ")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::launch::tests::sample;
+
+    pub(in crate::qemu) fn host(accelerator: Accelerator) -> Host {
+        Host {
+            accelerator,
+            tsc_khz: Some(2_596_134),
+            pc_type: "pc-q35-7.2".into(),
+            has_microvm: true,
+            has_vnc: true,
+            room: Room { vcpus: 8, memory_mib: 16_000 },
+        }
+    }
+
+    #[test]
+    fn only_larger_guests_on_a_pc_get_room_to_grow() {
+        let size = |vcpus, memory_mib, accelerator, has_microvm| {
+            let host = Host { has_microvm, ..host(accelerator) };
+            let machine = Machine::new(&Launch { vcpus, memory_mib, ..sample() }, &host);
+            (machine.vcpus_max, machine.memory_mib, machine.memory_room.map(|room| room.max_mib))
+        };
+        assert_eq!(size(1, 1024, Accelerator::Kvm, false), (Some(8), 1024, Some(16_000)));
+        assert_eq!(size(1, 1024, Accelerator::Tcg, false), (None, 1024, Some(16_000)));
+        assert_eq!(size(12, 16_000, Accelerator::Kvm, false), (None, 16_000, None));
+        assert_eq!(size(1, 1023, Accelerator::Kvm, false), (None, 1023, None));
+        assert_eq!(size(1, 1024, Accelerator::Kvm, true), (None, 1024, None));
+        assert_eq!(size(1, 2048, Accelerator::Kvm, true).1, 2047, "the firmware would overwrite the initial ramdisk");
+    }
+
+    #[test]
+    fn room_for_memory_needs_long_addresses() {
+        let room = |bits: &str| Room::on_host(96, 1 << 20, &format!("fpu\t: yes\naddress sizes\t: {bits}\n"));
+        assert_eq!(room("39 bits physical, 48 bits virtual"), Room { vcpus: 64, memory_mib: 256 << 10 });
+        assert_eq!([room("36 bits physical, 48 bits virtual").memory_mib, room("").memory_mib], [0, 0]);
+    }
+
+    #[test]
+    fn kernel_arguments_of_the_user_take_precedence() {
+        let (kvm, tcg) = (&host(Accelerator::Kvm), host(Accelerator::Tcg));
+        assert_eq!(kernel_arguments("", kvm), "console=ttyS0 panic=-1 reboot=t");
+        assert_eq!(kernel_arguments("console=ttyS0 panic=0", kvm), "console=ttyS0 panic=0 reboot=t");
+        assert_eq!(kernel_arguments("reboot=k -- panic=5", kvm), "reboot=k console=ttyS0 panic=-1 -- panic=5");
+        let ours = "console=ttyS0 panic=-1 reboot=t tsc_early_khz=2596134 tsc=reliable";
+        assert_eq!(kernel_arguments(" quiet  ", &tcg), format!("quiet {ours}"));
+        assert_eq!(kernel_arguments("", &Host { tsc_khz: None, ..tcg }), "console=ttyS0 panic=-1 reboot=t");
+    }
+}

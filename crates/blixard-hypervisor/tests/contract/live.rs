@@ -1,0 +1,94 @@
+//! Tests of changes to a running guest under QEMU: its size, its disk, its ports and its tunnels.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
+
+use blixard_hypervisor::{Disk, Driver, TunnelEnd};
+use serde_json::Value;
+
+use crate::Case;
+use crate::bench::{Bench, QemuBench, READY, WAIT_TIMEOUT, await_log, eventually, raw_image};
+use crate::qemu::{tcp, type_line};
+
+/// Guest agent for the test guest, which has none. It always reports one CPU and 1280 MiB.
+const AGENT: &str = r#"exec 3<> "$(ls /dev/vport*)"
+while true; do
+    read -r request <&3 || { usleep 50000; continue; }
+    case "$request" in
+        *guest-sync-delimited*) answer=${request##*:}; answer=${answer%??} ;;
+        *guest-network-get-interfaces*) answer='[{"ip-addresses": [{"ip-address": "10.0.2.15"}]}]' ;;
+        *guest-get-vcpus*) answer='[{"logical-id": 0, "online": true}]' ;;
+        *guest-get-memory-blocks*) answer='[{"phys-index": 0, "online": true}]' ;;
+        *guest-get-memory-block-info*) answer='{"size": 1342177280}' ;;
+        *) echo '{"error": {"desc": "unknown command"}}' >&3; continue ;;
+    esac
+    echo "{\"return\": $answer}" >&3
+done
+"#;
+
+pub(crate) fn cases() -> Vec<Case> {
+    let name = "qemu::a_running_guest_is_changed_and_its_records_follow";
+    vec![(name.to_owned(), Box::new(|| is_changed_and_its_records_follow(&QemuBench::new())))]
+}
+
+fn is_changed_and_its_records_follow(bench: &QemuBench) {
+    let driver = bench.driver();
+    let script = bench.scratch().join("agent");
+    std::fs::write(&script, AGENT).unwrap();
+    let mut launch = bench.responsive();
+    (launch.memory_mib, launch.screen) = (1024, true);
+    launch.disks.push(Disk::new(Some(raw_image(script)), Some(1 << 20)));
+    driver.start(&launch).unwrap();
+
+    let vm = &launch.vm;
+    let path = |file: &str| bench.root().join(vm).join(file);
+    let record = |file| serde_json::from_slice::<Value>(&std::fs::read(path(file)).unwrap()).unwrap();
+    let at_start = record("machine.json");
+    assert!(at_start["machine_type"].as_str().unwrap().starts_with("pc-q35-"), "{at_start}");
+    await_log(&driver, vm, READY);
+    assert_eq!(driver.guest_facts(vm).unwrap(), None);
+
+    let start_agent = format!("head -c {} /dev/vda > /agent; sh /agent & echo ':'started", AGENT.len());
+    type_line(&driver, vm, &start_agent, ":started");
+    eventually("the guest to grow", || driver.grow(vm, 1, 1280).ok());
+    let facts = eventually("the guest's facts", || driver.guest_facts(vm).ok()?);
+    assert_eq!((facts.memory_mib, facts.addresses), (1280, vec![[10, 0, 2, 15].into()]));
+    let grown = record("machine.json");
+    assert_eq!((&grown["memory_mib"], &grown["dimms"][0]["bytes"]), (&1024.into(), &(256 << 20).into()), "{grown}");
+
+    // The port is free when checked. No other program on this host is expected to take it before QEMU does.
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    driver.adjust(vm, &[tcp(port)], Some(2 << 20)).unwrap();
+    TcpStream::connect(("127.0.0.1", port)).unwrap();
+    let wait_for_size = "until grep -qx 4096 /sys/block/vda/size; do usleep 50000; done; echo ':'grown";
+    type_line(&driver, vm, wait_for_size, ":grown");
+    tunnels_reach_the_guest(&driver, vm);
+
+    // A release without machine records writes such a plan, and leaves the record of an earlier run in the folder.
+    let mut plan = record("plan.json");
+    plan.as_object_mut().unwrap().remove("has_machine_record").unwrap();
+    std::fs::write(path("plan.json"), plan.to_string()).unwrap();
+    std::fs::write(path("machine.json"), at_start.to_string()).unwrap();
+    let mut spec = record("spec.json");
+    spec["memory_mib"] = 1024.into();
+    std::fs::write(path("spec.json"), spec.to_string()).unwrap();
+    eventually("the guest of an older release to grow", || driver.grow(vm, 1, 1280).ok());
+    assert_eq!(record("machine.json"), at_start);
+}
+
+fn tunnels_reach_the_guest(driver: &dyn Driver, vm: &str) {
+    let mut greeting = [0; 4];
+    let mut screen = UnixStream::from(driver.tunnel(vm, TunnelEnd::Screen).unwrap());
+    screen.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    screen.read_exact(&mut greeting).unwrap();
+    assert_eq!(&greeting, b"RFB ");
+
+    eventually("an answer of the guest's web server", || {
+        let mut stream = TcpStream::from(driver.tunnel(vm, TunnelEnd::Port(80)).unwrap());
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").ok()?;
+        stream.read_exact(&mut greeting).ok()
+    });
+    assert_eq!(&greeting, b"HTTP");
+}
