@@ -9,6 +9,7 @@
 
 mod audit;
 mod cluster;
+mod disks;
 mod history;
 mod images;
 mod level;
@@ -151,6 +152,10 @@ impl State {
             Change::ReportDisk { node, is_full, free_mib } => {
                 check_reporter(by, *node)?;
                 self.report_disk(*node, *is_full, *free_mib, at)
+            }
+            Change::ReportVmDisk { disk, node, epoch, present } => {
+                check_reporter(by, *node)?;
+                self.report_vm_disk(*disk, *node, *epoch, *present)
             }
         }
     }

@@ -14,7 +14,8 @@ use crate::limits::{
 use crate::notification::awaits;
 use crate::prefetch::SITES_MAX;
 use crate::{
-    AUDIT_MAX, ClientRole, Image, NodeId, Notifications, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Power, State, Vm,
+    AUDIT_MAX, ClientRole, DiskId, FeatureLevel, Image, NodeId, Notifications, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX,
+    Power, State, Vm,
 };
 
 type Check = Result<(), String>;
@@ -77,7 +78,26 @@ impl State {
             ensure(*id == vm.id, || format!("vm {id} has two ids"))?;
             self.check_vm(vm)
         })?;
+        self.check_disks()?;
         self.check_neighbours()
+    }
+
+    fn check_disks(&self) -> Check {
+        if self.level < FeatureLevel::THIRD {
+            return ensure(self.disks.is_empty(), || "there are records of disks below feature level 3".into());
+        }
+
+        for vm in self.vms.values().filter(|vm| vm.placement.is_some()) {
+            let has_record = self.disks.get(&DiskId::of_vm(vm.id)).is_some_and(|disk| disk.vm == vm.id);
+            ensure(has_record, || format!("vm {} is placed, but its disk has no record", vm.name))?;
+        }
+        for (id, disk) in &self.disks {
+            ensure(self.vms.contains_key(&disk.vm), || format!("disk {id} belongs to an unknown vm"))?;
+            ensure(disk.is_made || disk.holders.is_empty(), || format!("disk {id} is held, but was never made"))?;
+            let are_members = disk.holders.iter().all(|node| self.nodes.contains_key(node));
+            ensure(are_members, || format!("disk {id} is on a node that is not a member"))?;
+        }
+        Ok(())
     }
 
     fn check_sizes(&self) -> Check {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DocumentsSecret,
+    Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DiskId, DocumentsSecret,
     EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, Node, NodeId, Note, Observed, PrefetchReason,
     Recipient, RecipientName, Rejection, RequestId, SecretHash, Settings, Token, TokenId, UnixMs, VmChange, VmId,
     VmName, VmSpec,
@@ -279,6 +279,17 @@ pub enum Change {
         /// Free space in MiB.
         free_mib: u64,
     },
+    /// Reports that a node has, or no longer has, the file of a VM's disk.
+    ReportVmDisk {
+        /// The disk.
+        disk: DiskId,
+        /// The node that reports.
+        node: NodeId,
+        /// The epoch of the VM's placement.
+        epoch: u64,
+        /// True if the node has the file.
+        present: bool,
+    },
 }
 
 impl Change {
@@ -327,6 +338,7 @@ impl Change {
             | Self::RemoveRecipient(_)
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. } => FeatureLevel::SECOND,
+            Self::ReportVmDisk { .. } => FeatureLevel::THIRD,
         }
     }
 
@@ -370,6 +382,7 @@ impl Change {
             | Self::ReportGuest { .. }
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. }
+            | Self::ReportVmDisk { .. }
             | Self::RaiseLevel { .. } => None,
         }
     }

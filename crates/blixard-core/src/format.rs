@@ -53,6 +53,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.notifications),
         decode: |state, json| from_json(json).map(|value| state.notifications = value),
     },
+    Section {
+        name: "disks",
+        encode: |state| unless_default(&state.disks),
+        decode: |state, json| from_json(json).map(|value| state.disks = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

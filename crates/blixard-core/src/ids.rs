@@ -122,6 +122,10 @@ bytes_id!(
     VmId, 16, "a vm id"
 );
 bytes_id!(
+    /// Identifies a disk that guests write to.
+    DiskId, 16, "a disk id"
+);
+bytes_id!(
     /// Identifies one request of one user. A command that arrives twice under the same id is applied once.
     RequestId, 16, "a request id"
 );

@@ -16,6 +16,7 @@ pub mod chunks;
 mod command;
 mod consensus_error;
 mod copies;
+mod disk;
 mod document;
 mod fit;
 mod format;
@@ -49,6 +50,7 @@ pub use cache::{Cached, KeepReason};
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
+pub use disk::Disk;
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
     GuestPath, GuestPathError,
@@ -58,8 +60,8 @@ pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, EndpointId, ImageId, NodeId, ParseIdError, RequestId, SecretHash, ShareId,
-    TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, ImageId, NodeId, ParseIdError, RequestId, SecretHash,
+    ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};

@@ -10,14 +10,16 @@
 //!                                                   |                                                    ^
 //!                                                   +--(ends by itself)--> exited --Launch, with backoff |
 //!  A lazy vm is launched while its image is still on its way:  running --(image complete) Settle--> running
-//!  deleting, or placed elsewhere:  running --Kill--> exited --Remove--> (nothing) --ForgetVm, if deleting
+//!  deleting:          running --Kill--> exited --Remove--> (nothing) --ForgetVm
+//!  not placed here:   running --Kill--> exited, and its files stay
 //! ```
 //!
 //! A plan is only as good as the replica from which it is made. The agent must not reconcile before its replica has
 //! applied everything that it had applied when the agent last acted. An older replica does not know the vms created in
-//! between, and the plan would remove them.
+//! between, and the plan would kill their guests.
 
 mod ages;
+mod disks;
 mod images;
 mod vms;
 
@@ -25,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use ages::Ages;
 
-use crate::{BootRecord, Change, ImageId, NodeId, State, UnixMs, VmId};
+use crate::{BootRecord, Change, DiskId, ImageId, NodeId, State, UnixMs, VmId};
 
 /// State of the host, as the agent finds it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -45,6 +47,8 @@ pub struct LocalView {
     pub halted: BTreeMap<VmId, Halted>,
     /// VMs whose launch has failed for a reason of the host, with the number of such failures in a row.
     pub host_failures: BTreeMap<VmId, u32>,
+    /// Disks whose file is on the host.
+    pub disks: BTreeSet<DiskId>,
 }
 
 /// Condition of a guest that does not execute.
@@ -277,7 +281,7 @@ impl Plan {
 pub fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs) -> Plan {
     let mut plan = Plan::default();
     if state.cluster.is_none() {
-        // An empty replica knows no vms, so it cannot show that those on the host should be removed.
+        // An empty replica knows no vms, so it cannot show that those on the host should end.
         return plan;
     }
     if !state.nodes.contains_key(&me) {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Audit, BootMode, BootRecord, Client, ClusterId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, GuestSize,
-    History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications, Outcome, Prefetch, RequestKey,
-    Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName, VmOptions,
+    Audit, BootMode, BootRecord, Client, ClusterId, Disk, DiskId, DocumentsSecret, EndpointId, FeatureLevel,
+    GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications, Outcome,
+    Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName, VmOptions,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -61,6 +61,9 @@ pub struct State {
     /// Recipients of notifications, and what waits for them.
     #[serde(skip)]
     pub notifications: Notifications,
+    /// Records of disks.
+    #[serde(skip)]
+    pub disks: BTreeMap<DiskId, Disk>,
 }
 
 impl State {

@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::guest::{GuestFacts, TunnelEnd};
@@ -63,6 +64,12 @@ pub trait Driver: Send + Sync {
     /// Returns the reason why the guest of a running VM does not execute, such as a panic or a full disk.
     fn halt(&self, _vm: &str) -> Option<Halt> {
         None
+    }
+
+    /// Returns true if the file of a VM's first disk exists. The default is for drivers that do not know
+    /// [`Disk::may_create`](crate::Disk::may_create).
+    fn has_disk(&self, _vm: &str) -> bool {
+        false
     }
 
     /// Asks the guest to shut down, and forces it off after `timeout`. Returns when the guard has accepted the order;
@@ -156,6 +163,18 @@ pub enum LaunchError {
         /// Message of the hypervisor or guard.
         detail: String,
     },
+}
+
+impl LaunchError {
+    /// Returns the error for a disk that was made before, and whose file is gone.
+    pub(crate) fn missing_disk(path: &Path) -> Self {
+        let detail = format!(
+            "the vm's disk {} is missing, and is never replaced by an empty one; restore the file and start the vm \
+             again, or delete the vm",
+            path.display()
+        );
+        Self::Unsuitable { detail }
+    }
 }
 
 /// Reason why a stop or kill order failed.

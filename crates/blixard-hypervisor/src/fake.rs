@@ -3,7 +3,7 @@
 //!
 //! Its state is on disk like that of the real driver, so it survives a restart of the process, and another process can
 //! control it. A fake guest is ready at once, echoes the input on its console, obeys a stop at once, and shuts down
-//! when a user types `poweroff`.
+//! when a user types `poweroff`. Its disk has no file, and exists once a run has started in its folder.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -20,7 +20,7 @@ use crate::driver::{
     Capabilities, ConsoleError, Driver, LaunchError, ListError, LogError, RemoveError, SettleError, StopError,
 };
 use crate::exit::ExitRecord;
-use crate::folder::{Folder, now_ms, read_record, write_record};
+use crate::folder::{DISK_FILE, Folder, now_ms, read_record, write_record};
 use crate::launch::Launch;
 use crate::log::{self, LogChunk, LogPosition, LogSpan, LogWriter};
 use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
@@ -270,6 +270,12 @@ impl Driver for FakeDriver {
         folder.create().map_err(context("create the folder of the vm"))?;
         folder.write_launch(launch).map_err(context("write spec.json"))?;
         folder.clear_run().map_err(context("delete the files of the last run"))?;
+        if launch.disks.iter().any(|disk| !disk.may_create) && !self.has_disk(&launch.vm) {
+            let error = LaunchError::missing_disk(&folder.path().join(DISK_FILE));
+            let reason = ExitReason::LaunchFailed { detail: error.to_string() };
+            shared.write_exit(&mut consoles, &folder, launch, reason).map_err(context("write exit.json"))?;
+            return Err(error);
+        }
         let script = shared.script().map_err(context("read the script"))?;
         let named = |vms: &BTreeMap<String, String>| vms.get(&launch.vm).or_else(|| vms.get(&launch.name)).cloned();
         if let Some(detail) = named(&script.launch_failures) {
@@ -287,6 +293,11 @@ impl Driver for FakeDriver {
         let banner = format!("fake guest {}, epoch {}, run {}\r\n", launch.name, launch.epoch, launch.run);
         let banner = format!("{banner}blixard-guest: ready\r\n");
         Shared::output(&mut consoles, &folder, &launch.vm, banner.as_bytes()).map_err(context("write the console log"))
+    }
+
+    fn has_disk(&self, vm: &str) -> bool {
+        let folder = self.shared.folder(vm).filter(|folder| folder.path().join(RUN_FILE).exists());
+        folder.and_then(|folder| folder.launch().ok()?).is_some_and(|launch| !launch.disks.is_empty())
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {

@@ -40,6 +40,7 @@ const GUARD_FILE: &str = "guard.json";
 const EXIT_FILE: &str = "exit.json";
 const LAST_EXIT_FILE: &str = "last-exit.json";
 const HALT_FILE: &str = "halt.json";
+const DISK_MARK_FILE: &str = "disk.made";
 const LOCK_FILE: &str = "lock";
 const GUARD_STDERR_FILE: &str = "guard.stderr";
 
@@ -190,6 +191,22 @@ impl Folder {
 
     pub(crate) fn write_exit(&self, record: &ExitRecord) -> io::Result<()> {
         self.write(EXIT_FILE, record)
+    }
+
+    /// Returns true if the folder has had a disk.
+    pub(crate) fn is_disk_marked(&self) -> io::Result<bool> {
+        self.path.join(DISK_MARK_FILE).try_exists()
+    }
+
+    /// Marks the folder if it has a disk, or if its last run had one. Older releases leave no mark, but their plan names
+    /// the disk until [`clear_run`](Self::clear_run).
+    pub(crate) fn mark_disk(&self) -> io::Result<()> {
+        let names_disk = |plan: Plan| plan.files.iter().any(|file| file.path == Path::new(DISK_FILE));
+        let has_had_disk = || self.path.join(DISK_FILE).exists() || self.plan().ok().flatten().is_some_and(names_disk);
+        if !self.is_disk_marked()? && has_had_disk() {
+            replace_file(&self.path.join(DISK_MARK_FILE), &[])?;
+        }
+        Ok(())
     }
 
     /// Removes the files of the last run, but keeps disk, seed, log and exit reason.

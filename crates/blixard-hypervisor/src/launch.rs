@@ -72,6 +72,9 @@ pub struct Disk {
     pub base: Option<BaseDisk>,
     /// Size in bytes, at least that of the base, which is also the default. An existing disk can grow, but not shrink.
     pub bytes: Option<u64>,
+    /// False if the disk has been made before: the launch then fails if its file is missing. Even with true, a driver
+    /// does not create a disk again while the VM's folder shows that it had one.
+    pub may_create: bool,
 }
 
 /// Network card of a guest, behind a NAT of its own.
@@ -183,9 +186,9 @@ impl Kernel {
 }
 
 impl Disk {
-    /// Describes a disk. It needs a base, a size, or both.
+    /// Describes a disk that may be created. It needs a base, a size, or both.
     pub fn new(base: Option<BaseDisk>, bytes: Option<u64>) -> Self {
-        Self { base, bytes }
+        Self { base, bytes, may_create: true }
     }
 
     fn validate(&self) -> Result<(), SpecError> {

@@ -44,6 +44,7 @@
 //! | `exit.json` | guard, or driver if the guard could not | exit reason of the run |
 //! | `halt.json` | guard | the reason why the guest does not execute although its hypervisor runs, or `null` |
 //! | `disk.qcow2` | driver, then the guest | the vm's own disk, on top of the read-only base |
+//! | `disk.made` | driver | nothing; it shows that a missing disk was lost, and must not be created |
 //! | `seed.img` | driver | cloud-init's NoCloud seed |
 //! | `console-<position>.log` | guard | the console log, two files of 2 MiB at most |
 //! | `control.sock`, `console.sock` | guard | its listening sockets |

@@ -113,6 +113,7 @@ impl State {
             | Change::ReportGuest { .. }
             | Change::ReportDelivery { .. }
             | Change::ReportDisk { .. }
+            | Change::ReportVmDisk { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

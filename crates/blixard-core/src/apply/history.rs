@@ -92,6 +92,7 @@ impl State {
             | Change::RemoveRecipient(_)
             | Change::ReportDelivery { .. }
             | Change::ReportDisk { .. }
+            | Change::ReportVmDisk { .. }
             | Change::RaiseLevel { .. } => Vec::new(),
         }
     }

@@ -40,6 +40,9 @@ impl State {
     }
 
     pub(super) fn raise_level(&mut self, level: FeatureLevel) -> Outcome {
+        if self.level < FeatureLevel::THIRD && level >= FeatureLevel::THIRD {
+            self.add_disks_of_placed_vms();
+        }
         self.level = self.level.max(level);
         Ok(Answer::Done)
     }

@@ -94,6 +94,7 @@ impl State {
     pub(super) fn forget_details(&mut self, id: VmId) {
         self.vm_options.remove(&id);
         self.guests.remove(&id);
+        self.forget_disk_of(id);
     }
 
     pub(super) fn report_guest(&mut self, id: VmId, node: NodeId, run: u64, report: &GuestReport) -> Outcome {

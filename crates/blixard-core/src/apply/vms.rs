@@ -132,6 +132,7 @@ impl State {
         vm.placement = Some(Placement { node, epoch });
         vm.observed = None;
         let answer = vm.answer();
+        self.add_disk_of(id);
         debug_assert!(self.is_within_capacity(id, node), "the vms on node {node} exceed its capacity");
         answer
     }

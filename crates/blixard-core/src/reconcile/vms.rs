@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan};
+use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks};
 use crate::limits::REASON_BYTES_MAX;
 use crate::{Change, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmId};
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
 const DAMAGED_ADVICE: &str =
     ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";
+/// Reason of a VM whose folder is from an earlier time on this host. The VM may have run elsewhere since.
+const EARLIER_PLACEMENT: &str = "its node still has its files from an earlier placement, which may be outdated: move \
+    the vm's folder out of vms/ in the node's data directory to start from the image, or delete the vm";
 
 /// Wait before the first restart, in milliseconds. It doubles with each further restart.
 pub(crate) const BACKOFF_FIRST_MS: u64 = 1_000;
@@ -32,9 +35,7 @@ pub(super) type Needs = BTreeMap<ImageId, Need>;
 /// left of a vm. The operator decides whether they are still worth something.
 pub(super) fn plan_removed_node(local: &LocalView, plan: &mut Plan) {
     for (id, vm) in &local.vms {
-        if matches!(vm.state, LocalVmState::Running { .. }) {
-            plan.push(Action::Kill { vm: *id });
-        }
+        disks::keep(*id, vm, plan);
     }
 }
 
@@ -62,7 +63,14 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
             (Some((_, at)), Some(found)) if found.epoch > at.epoch => {
                 // The host knows a later placement than the replica, which has to catch up first.
             }
-            (Some((vm, at)), found) if !vm.desired.deleting && found.is_none_or(|found| belongs(found, at)) => {
+            (Some((vm, at)), found) if !vm.desired.deleting => {
+                let found = found.filter(|found| !is_blank(found));
+                let earlier = found.filter(|found| !belongs(found, at));
+                if earlier.is_none() {
+                    // This comes before the report on the VM, so that a VM that is shown as running has its record.
+                    disks::report(id, at, state, local, plan);
+                }
+
                 let image = local.images.get(&vm.spec.image);
                 let manifest = state.images.get(&vm.spec.image).map(|image| &image.manifest);
                 let is_bootable = local.bootable.contains(&vm.spec.image)
@@ -80,15 +88,17 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                     now,
                     plan,
                 };
-                match vm.desired.power {
-                    Power::On => context.on(found),
-                    Power::Off => context.off(found),
+                match (earlier, vm.desired.power) {
+                    (Some(earlier), _) => context.blocked_by(earlier),
+                    (None, Power::On) => context.on(found),
+                    (None, Power::Off) => context.off(found),
                 }
             }
             (Some((vm, at)), None) => {
                 plan.push(Action::Propose(Change::ForgetVm { id: vm.id, node: me, epoch: at.epoch }))
             }
-            (_, Some(found)) => clear(id, found, plan),
+            (Some(_), Some(found)) => disks::delete(id, found, plan),
+            (None, Some(found)) => disks::keep(id, found, plan),
             (None, None) => {}
         }
     }
@@ -109,15 +119,9 @@ fn belongs(found: &LocalVm, at: Placement) -> bool {
     found.epoch == at.epoch || matches!(found.state, LocalVmState::Damaged { .. })
 }
 
-/// Removes a vm that does not belong here, or no longer does: first its guest ends, then its files are deleted.
-fn clear(id: VmId, found: &LocalVm, plan: &mut Plan) {
-    match found.state {
-        LocalVmState::Busy { .. } => {}
-        LocalVmState::Running { .. } => plan.push(Action::Kill { vm: id }),
-        LocalVmState::Exited { .. } | LocalVmState::LaunchFailed { .. } | LocalVmState::Damaged { .. } => {
-            plan.push(Action::Remove { vm: id });
-        }
-    }
+/// Returns true for the folder of a launch that was interrupted before its first record. It has no disk.
+fn is_blank(found: &LocalVm) -> bool {
+    found.epoch == 0 && matches!(found.state, LocalVmState::LaunchFailed { .. })
 }
 
 /// A vm that belongs here, with the facts needed to decide about it.
@@ -197,6 +201,15 @@ impl VmContext<'_> {
             }
             LocalVmState::Damaged { reason } => self.report_damaged(reason, found.restarts),
         }
+    }
+
+    /// Ends the guest of an earlier placement, and reports its files, which only a person can judge.
+    fn blocked_by(&mut self, earlier: &LocalVm) {
+        if matches!(earlier.state, LocalVmState::Running { .. } | LocalVmState::Busy { .. }) {
+            return disks::keep(self.vm.id, earlier, self.plan);
+        }
+        let phase = Phase::Failed { reason: EARLIER_PLACEMENT.to_owned(), retrying: false };
+        self.report(self.vm.desired.run, 0, phase, None);
     }
 
     /// Asks the guest to shut down, and kills it when its time is over. The deadline is computed from the state each

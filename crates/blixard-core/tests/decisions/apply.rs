@@ -367,7 +367,7 @@ fn each_change_requires_its_role() {
     let reported =
         ["AdmitNode", "UpdateNode", "WantCopy", "ReportCopy", "ReleaseCopy", "PlaceVm", "ReportVm", "ForgetVm", "Note"];
     let rare = ["InitCluster", "SetDocumentsSecret", "RecordDeed", "RecordBoot", "Prefetch", "EndPrefetch", "Recover"];
-    let nodes_only = [&rare[..], &reported].concat();
+    let nodes_only = [&rare[..], &reported, &["ReportVmDisk"]].concat();
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     for _ in 0..2_000 {

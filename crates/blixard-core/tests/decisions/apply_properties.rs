@@ -167,7 +167,7 @@ proptest! {
             let is_kept = match &command.change {
                 Change::UpdateNode(_) | Change::WantCopy { .. } | Change::ReportCopy { .. } | Change::PlaceVm { .. }
                 | Change::ReportVm { .. } | Change::ForgetVm { .. } | Change::Note(_)
-                | Change::SetDocumentsSecret(_) | Change::ReleaseCopy { .. }
+                | Change::SetDocumentsSecret(_) | Change::ReleaseCopy { .. } | Change::ReportVmDisk { .. }
                 | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. } => false,
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),

@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootRecord, ByteRange, Capacity, Change, Client, ClientRole, ClusterId, Command,
     ContentHash, DiskFormat, DiskPart, DocumentsSecret, EndpointId, Image, ImageId, LogPosition, Manifest, Node,
-    NodeId, Note, Observed, Part, Phase, Power, PrefetchReason, Protocol, PublishedPort, RequestId, RequestKey,
-    Resources, RestartPolicy, SecretHash, Seed, Settings, State, Strategy as Placing, Token, TokenId, UnixMs, VmId,
-    VmSpec,
+    NodeId, Note, Observed, Part, Phase, PrefetchReason, Protocol, PublishedPort, RequestId, RequestKey, Resources,
+    RestartPolicy, SecretHash, Seed, Settings, State, Strategy as Placing, Token, TokenId, UnixMs, VmId, VmSpec,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -222,6 +221,7 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             member(node);
             *by = Actor::Node(*node);
         }
+        Change::ReportVmDisk { disk, node, epoch, .. } => *by = crate::disks::adapt_report(disk, node, epoch, state),
         Change::SetDocumentsSecret(_) => *by = Actor::Node(nearest(&state.nodes, NodeId(1))),
         Change::RecordDeed { node, .. } | Change::Recover { node, .. } => {
             member(node);
@@ -484,6 +484,7 @@ pub(crate) fn change() -> impl Strategy<Value = Change> {
         8 => (any_vm(), node_id(), observed())
             .prop_map(|(id, node, observed)| Change::ReportVm { id, node, observed }),
         4 => (any_vm(), node_id(), 0_u64..4).prop_map(|(id, node, epoch)| Change::ForgetVm { id, node, epoch }),
+        4 => crate::disks::any_report(),
         3 => note().prop_map(Change::Note),
         2 => deed(),
         4 => (any_image(), node_id(), prefetch_reason()).prop_map(|(image, node, reason)| Change::Prefetch { image, node, reason }),
@@ -493,8 +494,4 @@ pub(crate) fn change() -> impl Strategy<Value = Change> {
         }),
         1 => any::<u8>().prop_map(|byte| Change::SetDocumentsSecret(DocumentsSecret([byte; 32]))),
     ]
-}
-
-pub(crate) fn is_on(state: &State, id: VmId) -> bool {
-    state.vms.get(&id).is_some_and(|vm| vm.desired.power == Power::On)
 }

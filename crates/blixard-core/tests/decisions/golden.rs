@@ -9,8 +9,9 @@ use std::path::PathBuf;
 
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
-    ConfigFile, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase, PrefetchReason,
-    RestartPolicy, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
+    ConfigFile, DiskId, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase,
+    PrefetchReason, RestartPolicy, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic, UnixMs, VmId,
+    VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
@@ -145,6 +146,7 @@ fn changes() -> Vec<(&'static str, Change)> {
         Change::RemoveRecipient("ops".parse().unwrap()),
         Change::ReportDelivery { name: "ops".parse().unwrap(), number: 3 },
         Change::ReportDisk { node: member, is_full: true, free_mib: 70 },
+        Change::ReportVmDisk { disk: DiskId::of_vm(id), node: member, epoch: 3, present: true },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -190,6 +192,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::RemoveRecipient(_) => "remove_recipient",
         Change::ReportDelivery { .. } => "report_delivery",
         Change::ReportDisk { .. } => "report_disk",
+        Change::ReportVmDisk { .. } => "report_vm_disk",
     }
 }
 
@@ -303,5 +306,14 @@ fn notifications_keep_their_encoding() {
         state.apply(&crate::generator::by_node(1, change)).unwrap();
     }
     check("state_notifications", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn records_of_disks_keep_their_encoding() {
+    let mut state = full_state();
+    crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
+    assert!(state.is_disk_made(vm_id(1)));
+    check("state_disks", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

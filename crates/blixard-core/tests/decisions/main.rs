@@ -9,6 +9,7 @@ mod audit;
 mod boot;
 mod cache;
 mod chunks;
+mod disks;
 mod documents;
 mod generator;
 mod golden;

@@ -347,12 +347,10 @@ fn a_deleted_vm_is_killed_then_removed_then_forgotten() {
 }
 
 #[test]
-fn vms_of_other_placements_are_removed() {
+fn guests_of_other_placements_are_killed() {
     let (mut state, id) = with_vm(on_failure(5));
     let old = LocalVm { epoch: 0, ..local(running()) };
     assert_eq!(orders(&plan(&state, Some(old))), vec![&Action::Kill { vm: id }]);
-    let old = LocalVm { epoch: 0, ..local(ended(true, NOW, 5)) };
-    assert_eq!(orders(&plan(&state, Some(old))), vec![&Action::Remove { vm: id }]);
     let unknown = cluster(2);
     assert_eq!(orders(&plan(&unknown, Some(local(running())))), vec![&Action::Kill { vm: id }]);
     state.apply(&by_user(6_000, Change::RemoveNode { node: ME, force: true })).unwrap();

@@ -21,7 +21,7 @@ use blixard_core::{
 use host::Host;
 use rng::Rng;
 
-use crate::generator::{self, USER, image, manifest, prelude, spec, vm_id};
+use crate::generator::{USER, image, manifest, prelude, spec, vm_id};
 
 const SEEDS: u64 = 2_000;
 const NODES: u8 = 4;
@@ -267,7 +267,7 @@ impl World {
         // The user starts all vms again that should be on, because the restart policy may have given some up. After
         // that, no such vm may be down.
         for id in self.truth.vms.keys().copied().collect::<Vec<_>>() {
-            if generator::is_on(&self.truth, id) {
+            if self.truth.vms[&id].desired.power == Power::On {
                 self.request_by_user(Change::StartVm(id));
             }
         }

@@ -1,7 +1,7 @@
 //! Creates and grows the disk of a vm: a qcow2 image, alone or on top of a base. A new image has only a few clusters, so
 //! no external tool is needed for it.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -89,5 +89,7 @@ pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> i
     file.write_all(&image)?;
     file.set_len((3 + l1_clusters) * CLUSTER_BYTES)?;
     file.sync_all()?;
-    std::fs::rename(&temporary, path)
+    std::fs::rename(&temporary, path)?;
+    // The disk counts as made from now on, so a power loss must not take its name away.
+    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }

@@ -46,6 +46,7 @@ impl QemuDriver {
         folder.create().map_err(context("create the folder of the vm"))?;
         // The new launch is recorded first, so that the remaining files of the last run no longer count.
         folder.write_launch(launch).map_err(context("write spec.json"))?;
+        folder.mark_disk().map_err(context("write disk.made"))?;
         folder.clear_run().map_err(context("delete the files of the last run"))?;
         let result =
             self.prepare(&folder, launch).and_then(|()| self.start_guard(&folder, launch.lazy_image().is_some()));

@@ -28,7 +28,7 @@ use crate::driver::{
     Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
     StopError,
 };
-use crate::folder::{CONSOLE_SOCKET, Folder, GuardRecord, read_record, write_record};
+use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, GuardRecord, read_record, write_record};
 use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
@@ -270,6 +270,10 @@ impl Driver for QemuDriver {
 
     fn halt(&self, vm: &str) -> Option<Halt> {
         self.root.folder(vm)?.halt()
+    }
+
+    fn has_disk(&self, vm: &str) -> bool {
+        self.root.folder(vm).is_some_and(|folder| folder.path().join(DISK_FILE).exists())
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {

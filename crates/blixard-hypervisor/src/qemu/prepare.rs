@@ -120,8 +120,12 @@ fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
         )));
     }
 
-    if !path.exists() {
-        return overlay::create(path, disk_bytes, base).map_err(context("create the disk"));
+    if !path.try_exists().map_err(context("find the disk"))? {
+        if !disk.may_create || folder.is_disk_marked().map_err(context("find disk.made"))? {
+            return Err(LaunchError::missing_disk(path));
+        }
+        overlay::create(path, disk_bytes, base).map_err(context("create the disk"))?;
+        return folder.mark_disk().map_err(context("write disk.made"));
     }
 
     let header = read_header(path).map_err(|error| prepare_error("read the disk", error))?;

@@ -183,9 +183,11 @@ pub(crate) fn raw_image(path: impl Into<PathBuf>) -> BaseDisk {
     BaseDisk { path: path.into(), format: DiskFormat::Raw, lazy: None }
 }
 
-/// Gives a launch one empty disk of 1 MiB.
+/// Gives a launch an empty disk of 1 MiB, unless it has a disk.
 pub(crate) fn with_empty_disk(mut launch: Launch) -> Launch {
-    launch.disks = vec![Disk::new(None, Some(1 << 20))];
+    if launch.disks.is_empty() {
+        launch.disks.push(Disk::new(None, Some(1 << 20)));
+    }
     launch
 }
 

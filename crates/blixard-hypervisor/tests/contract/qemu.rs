@@ -35,6 +35,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("a_published_port_reaches_the_guest", a_published_port_reaches_the_guest),
     ("a_port_in_use_fails_the_launch", a_port_in_use_fails_the_launch),
     ("a_disk_keeps_its_data_across_runs", a_disk_keeps_its_data_across_runs),
+    ("a_folder_shows_that_its_disk_was_lost", a_folder_shows_that_its_disk_was_lost),
     ("a_disk_image_boots", a_disk_image_boots),
     ("a_vm_with_a_damaged_guard_record_can_be_removed", a_vm_with_a_damaged_guard_record_can_be_removed),
     ("errors_of_the_hypervisor_are_reported", errors_of_the_hypervisor_are_reported),
@@ -366,6 +367,26 @@ fn a_disk_keeps_its_data_across_runs(bench: &QemuBench) {
     std::fs::write(&path, &content).unwrap();
     other.disks[0].base = Some(raw_image(path));
     assert!(driver.start(&other).unwrap_err().to_string().contains("on top of another.raw"));
+}
+
+fn a_folder_shows_that_its_disk_was_lost(bench: &QemuBench) {
+    let driver = bench.driver();
+    let launch = with_empty_disk(bench.unresponsive());
+    let (folder, backup) = (bench.root().join(&launch.vm), bench.scratch().join("backup"));
+    driver.start(&launch).unwrap();
+
+    // The folder of an older release has a plan, but no mark.
+    for absent in ["plan.json", "disk.made"] {
+        driver.kill(&launch.vm).unwrap();
+        std::fs::remove_file(folder.join(absent)).unwrap();
+        std::fs::rename(folder.join("disk.qcow2"), &backup).unwrap();
+        for _ in 0..2 {
+            let error = driver.start(&launch).unwrap_err().to_string();
+            assert!(error.contains("disk.qcow2 is missing") && error.contains("restore the file"), "{error}");
+        }
+        std::fs::rename(&backup, folder.join("disk.qcow2")).unwrap();
+        driver.start(&launch).unwrap();
+    }
 }
 
 fn a_disk_image_boots(bench: &QemuBench) {

@@ -9,6 +9,7 @@ use blixard_hypervisor::{ConsoleError, Driver, ExitReason, LaunchError, LogError
 use crate::Case;
 use crate::bench::{
     Bench, FakeBench, QemuBench, READY, WAIT_TIMEOUT, await_exit, await_log, eventually, log_text, seen, state,
+    with_empty_disk,
 };
 
 type Check = fn(&dyn Bench);
@@ -26,6 +27,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("a_console_serves_several_viewers", a_console_serves_several_viewers),
     ("the_log_continues_across_runs", the_log_continues_across_runs),
     ("remove_deletes_all_files", remove_deletes_all_files),
+    ("a_disk_that_was_made_is_not_created_again", a_disk_that_was_made_is_not_created_again),
     ("a_damaged_record_does_not_affect_other_vms", a_damaged_record_does_not_affect_other_vms),
     ("several_vms_start_at_once", several_vms_start_at_once),
     ("calls_for_unknown_vms_fail", calls_for_unknown_vms_fail),
@@ -246,6 +248,25 @@ fn remove_deletes_all_files(bench: &dyn Bench) {
     // A new vm with the id of a removed one starts without any old state, even with a lower epoch.
     driver.start(&launch).unwrap();
     assert!(is_running(&state(&*driver, &launch.vm)));
+}
+
+fn a_disk_that_was_made_is_not_created_again(bench: &dyn Bench) {
+    let driver = bench.open();
+    let mut launch = with_empty_disk(bench.unresponsive());
+    assert!(!driver.has_disk(&launch.vm));
+    driver.start(&launch).unwrap();
+    driver.kill(&launch.vm).unwrap();
+    (launch.run, launch.disks[0].may_create) = (2, false);
+    driver.start(&launch).unwrap();
+    driver.kill(&launch.vm).unwrap();
+    assert!(driver.has_disk(&launch.vm));
+
+    std::fs::remove_dir_all(bench.root().join(&launch.vm)).unwrap();
+    for _ in 0..2 {
+        let error = driver.start(&launch).unwrap_err();
+        assert!(matches!(&error, LaunchError::Unsuitable { detail } if detail.contains("is missing")), "{error}");
+        assert!(!driver.has_disk(&launch.vm));
+    }
 }
 
 fn a_damaged_record_does_not_affect_other_vms(bench: &dyn Bench) {

@@ -74,6 +74,9 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
 
     (launch.epoch, launch.run, launch.restarts) = (numbers.epoch, numbers.run, numbers.restarts);
     (launch.vcpus, launch.memory_mib) = (size.vcpus, size.memory_mib);
+    for disk in &mut launch.disks {
+        disk.may_create = !state.is_disk_made(id);
+    }
     launch.uefi = mode.firmware == Firmware::Uefi;
     launch.screen = mode.cdrom || state.options_of(vm).screen;
     launch.login_authority = login_authority(state, vm).map(|authority| authority.public_key().to_string());

@@ -4,7 +4,7 @@
 //! This module owns the hypervisor driver and this node's part in vms and images. It decides nothing: every plan comes
 //! from [`blixard_core::reconcile`]. It reads the node's own replica, so no other node sends it orders. It proposes
 //! reports only when its observations differ from the state. Before it acts, the node must have caught up with the
-//! cluster once in this process: an outdated replica lacks newer vms, and the agent would remove them. Its task ends
+//! cluster once in this process: an outdated replica lacks newer vms, and the agent would kill them. Its task ends
 //! with the node, but guests keep running.
 //!
 //! ```text
@@ -100,6 +100,8 @@ struct AgentState {
     /// True when vms exist here that the replicated state does not know. Their images are unknown, so no image can be
     /// evicted.
     has_strays: bool,
+    /// VMs with files here that were not placed here at the last round.
+    stray_vms: Vec<VmId>,
     /// Time of the last check of the disk usage of images.
     cache_checked_at: Option<Instant>,
     /// Last verification of each image.
@@ -230,6 +232,8 @@ impl Agent {
         let held = local.images.values().filter(|image| matches!(image, LocalImage::Complete)).count();
         self.inner.metrics.images_held.set(i64::try_from(held).unwrap_or(i64::MAX));
         let plan = self.inner.raft.read(|state| blixard_core::reconcile(self.inner.me, state, &local, clock::now()));
+        let stray_vms = self.inner.raft.read(|state| local.stray_vms(self.inner.me, state).collect());
+        self.agent_state().stray_vms = stray_vms;
         self.execute(plan.actions).await;
         self.report_failed_fetches(&local);
         self.maintain_requests(&local).await?;
@@ -302,6 +306,11 @@ impl Agent {
         let name = vm.to_string();
         let (found, halt) = listed.ok().and_then(|list| list.into_iter().find(|(found, _)| found.vm == name)).unzip();
         LiveVm { transfer: self.inner.transfers.status(image), found, is_halted: halt.flatten().is_some() }
+    }
+
+    /// Returns the VMs whose files this node keeps although they are not placed here.
+    pub(crate) fn stray_vms(&self) -> Vec<VmId> {
+        self.agent_state().stray_vms.clone()
     }
 
     /// Connects to a vm's serial console.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use blixard_core::{Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId};
+use blixard_core::{DiskId, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId};
 use blixard_hypervisor::{Driver, ExitReason, Halt, ListError, ObservedVm, VmState};
 
 use super::{Agent, AgentState};
@@ -38,6 +38,11 @@ pub(crate) fn list_with_halts(driver: &dyn Driver) -> Result<Vec<(ObservedVm, Op
         (found, halt)
     };
     Ok(driver.list()?.into_iter().map(with_halt).collect())
+}
+
+/// Returns the disks of these VMs whose files exist.
+fn existing_disks(driver: &dyn Driver, vms: Vec<VmId>) -> BTreeSet<DiskId> {
+    vms.into_iter().filter(|vm| driver.has_disk(&vm.to_string())).map(DiskId::of_vm).collect()
 }
 
 /// Converts a driver's state of a vm into the type of the plan. `stopping_since` is the time at which this process
@@ -120,6 +125,8 @@ impl Agent {
                 Err(_) => tracing::debug!(vm, "ignoring a folder that belongs to no vm"),
             }
         }
+        let vms: Vec<VmId> = view.vms.keys().copied().collect();
+        view.disks = self.blocking(|driver| existing_disks(driver, vms)).await;
         self.observe_images(&mut view).await.context("check the images on this host")?;
         view.boots = self.new_boot_records();
         let mut agent_state = self.agent_state();

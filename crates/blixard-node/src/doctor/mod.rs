@@ -4,6 +4,7 @@
 //! runs, the command line does so on the same host ([`check_host`]). `api/server/doctor.rs` collects the facts about
 //! the network, the Raft group and transfers from the node's modules.
 
+mod disks;
 mod group;
 mod host;
 mod net;
@@ -11,6 +12,7 @@ mod net;
 use std::time::Duration;
 
 pub use blixard_api::{Checkup, Finding, Severity};
+pub(crate) use disks::Disks;
 pub(crate) use group::{Group, KeyConflict, Transfer};
 pub(crate) use host::Host;
 pub use host::check_host;
@@ -20,6 +22,7 @@ pub(crate) use net::{Net, Peer};
 #[derive(Debug, Clone)]
 pub(crate) struct Facts {
     pub(crate) host: Host,
+    pub(crate) disks: Disks,
     pub(crate) net: Net,
     pub(crate) group: Group,
     /// Last key conflict that this node noticed, and the time since then.
@@ -30,6 +33,7 @@ pub(crate) struct Facts {
 /// Evaluates the facts about a node.
 pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = facts.host.findings();
+    findings.extend(facts.disks.findings());
     findings.extend(facts.net.clocks());
     findings.extend(facts.net.findings());
     findings.extend(facts.net.peers.iter().map(Peer::finding));

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use super::cluster::margin;
 use super::{Json, Server, queue, reach};
 use crate::api::join::last_key_conflict;
-use crate::doctor::{self, Checkup, Facts, Group, Host, Net, Peer, Transfer};
+use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Net, Peer, Transfer};
 use blixard_api::{Fault, PingView, QueuedState, bootstrap};
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
@@ -47,8 +47,16 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     });
     let key_conflict = last_key_conflict(server.inner.transport.id());
     let host = host.map_err(anyhow::Error::from)?;
-    let facts = Facts { host, net, group, key_conflict, transfers: stuck.collect() };
+    let facts = Facts { host, disks: disks(&server), net, group, key_conflict, transfers: stuck.collect() };
     Ok(Json(Checkup { node: Some(server.inner.me), findings: doctor::evaluate(&facts) }))
+}
+
+fn disks(server: &Server) -> Disks {
+    let missing = server
+        .inner
+        .raft
+        .read(|state| state.vms_with_missing_disk(server.inner.me).map(|vm| (vm.name.clone(), vm.id)).collect());
+    Disks { missing, strays: server.inner.agent.stray_vms() }
 }
 
 /// Checks the network of this host.

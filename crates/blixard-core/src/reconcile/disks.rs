@@ -1,0 +1,62 @@
+//! Reconciliation of the files of VMs on a host.
+//!
+//! A node deletes a VM's files only while the state says that this VM, placed on this node, is being deleted. Any other
+//! files may hold the newest copy of a disk, for example after a recovery that has lost the last changes of the state.
+
+use super::{Action, LocalView, LocalVm, LocalVmState, Plan};
+use crate::{Change, DiskId, NodeId, Placement, State, Vm, VmId};
+
+impl State {
+    /// Returns true if a VM's own disk is known to have been made, so that a node must not create it.
+    pub fn is_disk_made(&self, vm: VmId) -> bool {
+        self.disks.get(&DiskId::of_vm(vm)).is_some_and(|disk| disk.is_made)
+    }
+
+    /// Returns the VMs on a node whose disk was made, and is no longer there.
+    pub fn vms_with_missing_disk(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.vms_on(node).filter(move |vm| {
+            self.disks.get(&DiskId::of_vm(vm.id)).is_some_and(|disk| disk.is_made && !disk.holders.contains(&node))
+        })
+    }
+}
+
+impl LocalView {
+    /// Returns the VMs that have files on this host, although the state does not place them here. They stay until an
+    /// operator removes them.
+    pub fn stray_vms<'a>(&'a self, me: NodeId, state: &'a State) -> impl Iterator<Item = VmId> {
+        let node_of = |id: &VmId| Some(state.vms.get(id)?.placement?.node);
+        self.vms.keys().copied().filter(move |id| node_of(id) != Some(me))
+    }
+}
+
+/// Reports whether this host has the disk of a VM that is placed here, unless the state already says the same.
+pub(super) fn report(vm: VmId, at: Placement, state: &State, local: &LocalView, plan: &mut Plan) {
+    // During a launch, a new file may be visible before it is durable.
+    if local.vms.get(&vm).is_some_and(|found| matches!(found.state, LocalVmState::Busy { .. })) {
+        return;
+    }
+
+    let disk = DiskId::of_vm(vm);
+    let present = local.disks.contains(&disk);
+    if state.disks.get(&disk).is_some_and(|record| record.holders.contains(&at.node) != present) {
+        plan.push(Action::Propose(Change::ReportVmDisk { disk, node: at.node, epoch: at.epoch, present }));
+    }
+}
+
+/// Plans the deletion that a user has requested: first the guest ends, then its files are deleted.
+pub(super) fn delete(vm: VmId, found: &LocalVm, plan: &mut Plan) {
+    match found.state {
+        LocalVmState::Busy { .. } => {}
+        LocalVmState::Running { .. } => plan.push(Action::Kill { vm }),
+        LocalVmState::Exited { .. } | LocalVmState::LaunchFailed { .. } | LocalVmState::Damaged { .. } => {
+            plan.push(Action::Remove { vm });
+        }
+    }
+}
+
+/// Ends a guest that may not run here, and keeps its files.
+pub(super) fn keep(vm: VmId, found: &LocalVm, plan: &mut Plan) {
+    if matches!(found.state, LocalVmState::Running { .. }) {
+        plan.push(Action::Kill { vm });
+    }
+}
