@@ -10,6 +10,7 @@
 mod audit;
 mod cluster;
 mod definitions;
+mod disks;
 mod guests;
 mod history;
 mod images;
@@ -157,6 +158,10 @@ impl State {
             }
             Change::DefineVm(command) => self.define_vm(command, at),
             Change::DeleteVmAt { id, revision } => self.delete_vm(*id, Some(*revision)),
+            Change::ReportVmDisk { disk, node, epoch, present } => {
+                check_reporter(by, *node)?;
+                self.report_vm_disk(*disk, *node, *epoch, *present)
+            }
         }
     }
 

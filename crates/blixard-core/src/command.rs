@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DefineVm, Difference,
-    DocumentsSecret, EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, Node, NodeId, Note, Observed,
-    PrefetchReason, Recipient, RecipientName, Rejection, RequestId, Revision, SecretHash, Settings, Token, TokenId,
-    UnixMs, VmChange, VmId, VmName,
+    DiskId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, Node, NodeId, Note,
+    Observed, PrefetchReason, Recipient, RecipientName, Rejection, RequestId, Revision, SecretHash, Settings, Token,
+    TokenId, UnixMs, VmChange, VmId, VmName,
 };
 
 /// Identity of a request.
@@ -289,6 +289,17 @@ pub enum Change {
         /// Revision that the VM must have.
         revision: Revision,
     },
+    /// Reports that a node has, or no longer has, the file of a VM's disk.
+    ReportVmDisk {
+        /// The disk.
+        disk: DiskId,
+        /// The node that reports.
+        node: NodeId,
+        /// The epoch of the VM's placement.
+        epoch: u64,
+        /// True if the node has the file.
+        present: bool,
+    },
 }
 
 impl Change {
@@ -337,7 +348,7 @@ impl Change {
             | Self::RemoveRecipient(_)
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. } => FeatureLevel::SECOND,
-            Self::DefineVm(_) | Self::DeleteVmAt { .. } => FeatureLevel::THIRD,
+            Self::DefineVm(_) | Self::DeleteVmAt { .. } | Self::ReportVmDisk { .. } => FeatureLevel::THIRD,
         }
     }
 
@@ -383,6 +394,7 @@ impl Change {
             | Self::ReportGuest { .. }
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. }
+            | Self::ReportVmDisk { .. }
             | Self::RaiseLevel { .. } => None,
         }
     }

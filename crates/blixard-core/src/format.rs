@@ -63,6 +63,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.definition_additions()),
         decode: |state, json| state.restore_additions(from_json(json)?).map_err(DecodeError::Unknown),
     },
+    Section {
+        name: "disks",
+        encode: |state| unless_default(&state.disks),
+        decode: |state, json| from_json(json).map(|value| state.disks = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

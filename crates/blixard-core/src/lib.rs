@@ -18,6 +18,7 @@ mod consensus_error;
 mod copies;
 mod definition;
 mod definition_store;
+mod disk;
 mod document;
 mod fit;
 mod format;
@@ -56,6 +57,7 @@ pub use definition::{
     Applies, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot, Mebibytes, PlacementRules,
     VmDefinition,
 };
+pub use disk::Disk;
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
     GuestPath, GuestPathError,
@@ -65,8 +67,8 @@ pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, EndpointId, ImageId, NodeId, ParseIdError, RequestId, Revision, SecretHash,
-    ShareId, TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, ImageId, NodeId, ParseIdError, RequestId, Revision,
+    SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};

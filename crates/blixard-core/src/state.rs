@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Audit, BootMode, BootRecord, Client, ClusterId, Definitions, DocumentsSecret, EndpointId, FeatureLevel,
-    GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications, Outcome,
-    Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName,
+    Audit, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret, EndpointId,
+    FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications,
+    Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -66,6 +66,9 @@ pub struct State {
     /// Definitions of the VMs.
     #[serde(skip)]
     pub definitions: Definitions,
+    /// Records of disks.
+    #[serde(skip)]
+    pub disks: BTreeMap<DiskId, Disk>,
 }
 
 impl State {

@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::ExitRecord;
 use crate::identity::ProcessIdentity;
+use crate::launch::Launch;
 use crate::observed::{Accelerator, Halt};
 use crate::qmp::Settling;
-use crate::spec::LaunchSpec;
+use crate::released::StoredLaunch;
 
 /// Maximum size of a record. A spec with the largest seed, escaped, stays well below it.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
@@ -32,12 +33,14 @@ pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
 pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
 pub(crate) const VARIABLES_FILE: &str = "uefi-vars.fd";
+pub(crate) const MACHINE_FILE: &str = "machine.json";
 const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
 const EXIT_FILE: &str = "exit.json";
 const LAST_EXIT_FILE: &str = "last-exit.json";
 const HALT_FILE: &str = "halt.json";
+const DISK_MARK_FILE: &str = "disk.made";
 const LOCK_FILE: &str = "lock";
 const GUARD_STDERR_FILE: &str = "guard.stderr";
 
@@ -90,6 +93,9 @@ pub(crate) struct Plan {
     /// Lowest published port of this host.
     #[serde(default)]
     pub(crate) lowest_port: Option<u16>,
+    /// True if `machine.json` belongs to this run.
+    #[serde(default)]
+    pub(crate) has_machine_record: bool,
 }
 
 /// State that a guard records while it runs.
@@ -153,12 +159,14 @@ impl Folder {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)
     }
 
-    pub(crate) fn spec(&self) -> Result<Option<LaunchSpec>, RecordError> {
-        self.read(SPEC_FILE)
+    /// Returns the last launch, with the size, disk and ports that its guest has got since. Its other hardware is only
+    /// in the machine record.
+    pub(crate) fn launch(&self) -> Result<Option<Launch>, RecordError> {
+        Ok(self.read(SPEC_FILE)?.as_ref().map(StoredLaunch::launch))
     }
 
-    pub(crate) fn write_spec(&self, spec: &LaunchSpec) -> io::Result<()> {
-        self.write(SPEC_FILE, spec)
+    pub(crate) fn write_launch(&self, launch: &Launch) -> io::Result<()> {
+        self.write(SPEC_FILE, &StoredLaunch::new(launch))
     }
 
     pub(crate) fn plan(&self) -> Result<Option<Plan>, RecordError> {
@@ -185,6 +193,22 @@ impl Folder {
         self.write(EXIT_FILE, record)
     }
 
+    /// Returns true if the folder has had a disk.
+    pub(crate) fn is_disk_marked(&self) -> io::Result<bool> {
+        self.path.join(DISK_MARK_FILE).try_exists()
+    }
+
+    /// Marks the folder if it has a disk, or if its last run had one. Older releases leave no mark, but their plan names
+    /// the disk until [`clear_run`](Self::clear_run).
+    pub(crate) fn mark_disk(&self) -> io::Result<()> {
+        let names_disk = |plan: Plan| plan.files.iter().any(|file| file.path == Path::new(DISK_FILE));
+        let has_had_disk = || self.path.join(DISK_FILE).exists() || self.plan().ok().flatten().is_some_and(names_disk);
+        if !self.is_disk_marked()? && has_had_disk() {
+            replace_file(&self.path.join(DISK_MARK_FILE), &[])?;
+        }
+        Ok(())
+    }
+
     /// Removes the files of the last run, but keeps disk, seed, log and exit reason.
     pub(crate) fn clear_run(&self) -> io::Result<()> {
         match fs::rename(self.path.join(EXIT_FILE), self.path.join(LAST_EXIT_FILE)) {
@@ -195,6 +219,7 @@ impl Folder {
             GUARD_FILE,
             HALT_FILE,
             PLAN_FILE,
+            MACHINE_FILE,
             CONTROL_SOCKET,
             CONSOLE_SOCKET,
             MONITOR_SOCKET,

@@ -123,6 +123,7 @@ impl State {
             | Change::ReportGuest { .. }
             | Change::ReportDelivery { .. }
             | Change::ReportDisk { .. }
+            | Change::ReportVmDisk { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

@@ -369,7 +369,8 @@ fn each_change_requires_its_role() {
     let rare = ["InitCluster", "SetDocumentsSecret", "RecordDeed", "RecordBoot", "Prefetch", "EndPrefetch", "Recover"];
     let admin_only = [&admin_only[..], &["AddRecipient", "RemoveRecipient"]].concat();
     let operator = [&operator[..], &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt"]].concat();
-    let nodes_only = [&rare[..], &reported, &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk"]].concat();
+    let nodes_only =
+        [&rare[..], &reported, &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk"]].concat();
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     for _ in 0..2_000 {

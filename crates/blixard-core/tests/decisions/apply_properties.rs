@@ -170,7 +170,7 @@ proptest! {
                 | Change::SetDocumentsSecret(_) | Change::ReleaseCopy { .. }
                 | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. }
                 | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
-                | Change::ReportDisk { .. } => false,
+                | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } => false,
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),
                 _ => true,

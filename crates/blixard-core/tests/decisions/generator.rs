@@ -11,9 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootRecord, ByteRange, Capacity, Change, Client, ClientRole, ClusterId, Command,
     ContentHash, DiskFormat, DiskPart, DocumentsSecret, EndpointId, Image, ImageId, LogPosition, Manifest, Node,
-    NodeId, Note, Observed, Part, Phase, Power, PrefetchReason, Protocol, PublishedPort, RequestId, RequestKey,
-    Resources, RestartPolicy, SecretHash, Seed, Settings, State, Strategy as Placing, Token, TokenId, UnixMs, VmId,
-    VmSpec,
+    NodeId, Note, Observed, Part, Phase, PrefetchReason, Protocol, PublishedPort, RequestId, RequestKey, Resources,
+    RestartPolicy, SecretHash, Seed, Settings, State, Strategy as Placing, Token, TokenId, UnixMs, VmId, VmSpec,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -409,8 +408,4 @@ pub(crate) fn any_spec() -> impl Strategy<Value = VmSpec> {
 
 pub(crate) fn change() -> impl Strategy<Value = Change> {
     prop_oneof![3 => first_level::change(), 1 => later_levels::change()]
-}
-
-pub(crate) fn is_on(state: &State, id: VmId) -> bool {
-    state.vms.get(&id).is_some_and(|vm| vm.desired.power == Power::On)
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
-    ConfigFile, DefineVm, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase,
+    ConfigFile, DefineVm, DiskId, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase,
     PrefetchReason, RestartPolicy, Revision, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic,
     UnixMs, VmId, VmSpec,
 };
@@ -148,6 +148,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         Change::ReportDisk { node: member, is_full: true, free_mib: 70 },
         Change::DefineVm(Box::new(full_definition(id))),
         Change::DeleteVmAt { id, revision: Revision([3; 16]) },
+        Change::ReportVmDisk { disk: DiskId::of_vm(id), node: member, epoch: 3, present: true },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -201,6 +202,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::ReportDisk { .. } => "report_disk",
         Change::DefineVm(_) => "define_vm",
         Change::DeleteVmAt { .. } => "delete_vm_at",
+        Change::ReportVmDisk { .. } => "report_vm_disk",
     }
 }
 
@@ -314,5 +316,14 @@ fn notifications_keep_their_encoding() {
         state.apply(&crate::generator::by_node(1, change)).unwrap();
     }
     check("state_notifications", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn records_of_disks_keep_their_encoding() {
+    let mut state = full_state();
+    crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
+    assert!(state.is_disk_made(vm_id(1)));
+    check("state_disks", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

@@ -11,6 +11,7 @@ mod boot;
 mod cache;
 mod chunks;
 mod definitions;
+mod disks;
 mod documents;
 mod generator;
 mod golden;

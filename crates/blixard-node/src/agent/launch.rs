@@ -1,15 +1,15 @@
-//! Converts a vm of the replicated state into the launch spec for the driver.
+//! Converts a vm of the replicated state into a launch for the driver.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use anyhow::Context;
-use blixard_core::{
-    BootMode, ConfigFile, DiskPart, Firmware, Manifest, Mebibytes, Part, Protocol, State, Vm, VmDefinition, VmId,
-};
+use blixard_core::{BootMode, ConfigFile, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm, VmDefinition, VmId};
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
-use hypervisor::{BaseDisk, Boot, Equipment, InspectError, LaunchSpec, LazyBase, PortForward, SeedFile, SpecError};
+use hypervisor::{
+    BaseDisk, Disk, InspectError, Kernel, Launch, LazyBase, NetworkCard, PortForward, SeedFile, SpecError,
+};
 
 use crate::lazy::LazyDisks;
 use blixard_api::ssh;
@@ -23,16 +23,21 @@ pub(super) struct LaunchNumbers {
     pub(super) restarts: u32,
 }
 
-/// Returns the launch spec of a vm. It names the image's files in the blob store. For a vm that boots lazily from an
-/// incomplete image, it names a server for the disk.
-pub(super) async fn launch_spec(
+/// Files of a VM's image on this host.
+pub(super) struct ImageFiles {
+    kernel: Option<Kernel>,
+    disk: Option<BaseDisk>,
+}
+
+/// Finds the files of a VM's image in the blob store. For a VM that boots lazily from an incomplete image, it starts a
+/// server for the disk.
+pub(super) async fn image_files(
     images: &Images,
     disks: &LazyDisks,
-    vm: &Vm,
+    vm: VmId,
     definition: &VmDefinition,
     manifest: &Manifest,
-    times: LaunchNumbers,
-) -> anyhow::Result<LaunchSpec> {
+) -> anyhow::Result<ImageFiles> {
     let is_lazy = definition.is_lazy(manifest) && !images.is_complete(manifest).await;
     let path = async |part: &Part| images.path(part.hash).await.context("find the image's file");
     let disk = async |disk: &DiskPart| {
@@ -40,27 +45,42 @@ pub(super) async fn launch_spec(
         if !is_lazy {
             return anyhow::Ok(BaseDisk { path: path(&disk.part).await?, format, lazy: None });
         }
-        let server = disks.serve(vm.id, disk.part).context("serve the disk of the incomplete image")?;
+        let server = disks.serve(vm, disk.part).context("serve the disk of the incomplete image")?;
         let patience_s = u32::try_from(disks.read_timeout().as_secs()).unwrap_or(u32::MAX);
         let lazy = LazyBase { server, virtual_bytes: disk.virtual_bytes, patience_s };
         Ok(BaseDisk { path: images.place(disk.part.hash), format, lazy: Some(lazy) })
     };
-    let boot = match manifest {
-        Manifest::Disk(base) => Boot::Disk(disk(base).await?),
-        Manifest::Kernel { kernel, initrd, root, cmdline } => Boot::Kernel {
-            kernel: path(kernel).await?,
-            initrd: match initrd {
-                Some(initrd) => Some(path(initrd).await?),
-                None => None,
-            },
-            cmdline: cmdline.clone(),
-            root: match root {
-                Some(root) => Some(disk(root).await?),
-                None => None,
-            },
-        },
-    };
-    Ok(build_spec(vm, definition, boot, times))
+
+    let mut files = ImageFiles { kernel: None, disk: None };
+    if let Manifest::Kernel { kernel, initrd, cmdline, .. } = manifest {
+        let initrd = match initrd {
+            Some(initrd) => Some(path(initrd).await?),
+            None => None,
+        };
+        files.kernel = Some(Kernel::new(path(kernel).await?, initrd, cmdline));
+    }
+    if let Some(part) = manifest.disk() {
+        files.disk = Some(disk(&part).await?);
+    }
+    Ok(files)
+}
+
+/// Describes a run of a VM. Returns none if the state no longer has the VM.
+pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: ImageFiles) -> Option<Launch> {
+    let vm = state.vms.get(&id)?;
+    let (size, mode) = (state.size_in_run(vm, numbers.run), state.boot_mode(vm));
+    let definition = state.definition(vm);
+    let mut launch = launch_of(vm, &definition, files, mode.cdrom);
+
+    (launch.epoch, launch.run, launch.restarts) = (numbers.epoch, numbers.run, numbers.restarts);
+    (launch.vcpus, launch.memory_mib) = (size.vcpus, size.memory_mib);
+    for disk in &mut launch.disks {
+        disk.may_create = !state.is_disk_made(id);
+    }
+    launch.uefi = mode.firmware == Firmware::Uefi;
+    launch.screen = mode.cdrom || definition.screen;
+    launch.login_authority = login_authority(state, vm).map(|authority| authority.public_key().to_string());
+    Some(launch)
 }
 
 /// Rejects a vm that no driver would launch, before it is created.
@@ -70,42 +90,39 @@ pub(super) async fn launch_spec(
 pub(crate) fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> Result<(), SpecError> {
     // The real paths are only known at the launch.
     let path = || PathBuf::from("/image");
-    let disk = || BaseDisk { path: path(), format: hypervisor::DiskFormat::Raw, lazy: None };
-    let boot = match manifest {
-        Manifest::Disk(_) => Boot::Disk(disk()),
-        Manifest::Kernel { initrd, root, cmdline, .. } => Boot::Kernel {
-            kernel: path(),
-            initrd: initrd.as_ref().map(|_| path()),
-            cmdline: cmdline.clone(),
-            root: root.as_ref().map(|_| disk()),
-        },
+    let disk = manifest.disk().map(|disk| BaseDisk { path: path(), format: disk_format(&disk), lazy: None });
+    let kernel = match manifest {
+        Manifest::Disk(_) => None,
+        Manifest::Kernel { initrd, cmdline, .. } => Some(Kernel::new(path(), initrd.as_ref().map(|_| path()), cmdline)),
     };
-    build_spec(vm, definition, boot, LaunchNumbers { epoch: 1, run: 1, restarts: 0 }).validate()
+    launch_of(vm, definition, ImageFiles { kernel, disk }, false).validate()
 }
 
-fn build_spec(vm: &Vm, definition: &VmDefinition, boot: Boot, times: LaunchNumbers) -> LaunchSpec {
-    let LaunchNumbers { epoch, run, restarts } = times;
+/// Returns the parts of a launch that are known before the VM is in the state.
+fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bool) -> Launch {
     let (id, name) = (vm.id, &vm.name);
-    LaunchSpec {
-        vm: id.to_string(),
-        name: name.to_string(),
-        epoch,
-        run,
-        restarts,
-        vcpus: definition.vcpus,
-        memory_mib: definition.memory.0,
-        boot,
-        disk_bytes: disk_bytes(definition),
-        seed: Some(hypervisor::Seed {
-            hostname: name.to_string(),
-            user_data: definition.first_boot.user_data.clone(),
-            ssh_keys: definition.first_boot.ssh_keys.clone(),
-            instance_id: id.to_string(),
-            files: vm.config_files().iter().map(seed_file).collect(),
-        }),
-        publish: port_forwards(definition),
-        mac: mac_address(id),
+    let mut launch = Launch::new(id.to_string(), name.to_string(), definition.vcpus, definition.memory.0);
+    launch.uuid = Some(system_uuid(id));
+    launch.kernel = files.kernel;
+
+    let (base, cdrom) = if is_cdrom { (None, files.disk) } else { (files.disk, None) };
+    launch.cdrom = cdrom;
+    if base.is_some() || disk_bytes(definition).is_some() {
+        launch.disks.push(Disk::new(base, disk_bytes(definition)));
     }
+
+    let mut card = NetworkCard::new(mac_address(id));
+    card.publish = port_forwards(definition);
+    launch.network_cards.push(card);
+
+    launch.seed = Some(hypervisor::Seed {
+        hostname: name.to_string(),
+        user_data: definition.first_boot.user_data.clone(),
+        ssh_keys: definition.first_boot.ssh_keys.clone(),
+        instance_id: id.to_string(),
+        files: vm.config_files().iter().map(seed_file).collect(),
+    });
+    launch
 }
 
 pub(super) fn port_forwards(definition: &VmDefinition) -> Vec<PortForward> {
@@ -123,21 +140,6 @@ pub(super) fn port_forwards(definition: &VmDefinition) -> Vec<PortForward> {
 
 pub(super) fn disk_bytes(definition: &VmDefinition) -> Option<u64> {
     definition.disks.first().map(|disk| disk.size.0 << 20)
-}
-
-/// Returns a vm, its definition with the size that it has in a run, and its equipment.
-pub(super) fn in_run(state: &State, id: VmId, run: u64) -> Option<(Vm, VmDefinition, Equipment)> {
-    let vm = state.vms.get(&id)?.clone();
-    let (size, mode) = (state.size_in_run(&vm, run), state.boot_mode(&vm));
-    let mut definition = state.definition(&vm).into_owned();
-    (definition.vcpus, definition.memory) = (size.vcpus, Mebibytes(size.memory_mib));
-    let mut equipment = Equipment::default();
-    equipment.uefi = mode.firmware == Firmware::Uefi;
-    equipment.cdrom = mode.cdrom;
-    equipment.screen = mode.cdrom || definition.screen;
-    equipment.uuid = Some(system_uuid(id));
-    equipment.login_authority = login_authority(state, &vm).map(|authority| authority.public_key().to_string());
-    Some((vm, definition, equipment))
 }
 
 /// Returns the key that signs logins to a vm's guest, unless its user has turned them off.

@@ -20,6 +20,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         1 => (recipient(), 0_u64..4).prop_map(|(name, number)| Change::ReportDelivery { name: name.parse().unwrap(), number }),
         1 => (node_id(), any::<bool>()).prop_map(|(node, is_full)| Change::ReportDisk { node, is_full, free_mib: 70 }),
         8 => define().prop_map(|command| Change::DefineVm(Box::new(command))),
+        6 => crate::disks::any_report(),
         1 => any_vm().prop_map(|id| Change::DeleteVmAt { id, revision: Revision([0; 16]) }),
     ]
 }
@@ -45,6 +46,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *node = nearest(&state.nodes, *node);
             *by = Actor::Node(*node);
         }
+        Change::ReportVmDisk { disk, node, epoch, .. } => *by = crate::disks::adapt_report(disk, node, epoch, state),
         Change::DefineVm(command) if !command.is_new => {
             command.id = nearest(&state.vms, command.id);
             if let Some(vm) = state.vms.get(&command.id) {
