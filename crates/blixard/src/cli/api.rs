@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 
 use super::connect::NodeAddress;
+use super::interrupt::until_interrupted;
 use super::output;
 use crate::failure::Failure;
 
@@ -73,15 +74,6 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| until_interrupted(on_port(client, address)).await).await
         }
         Verb::Proxy(_) => bail!(Failure::usage("name a socket file or a loopback address")),
-    }
-}
-
-/// Serves until an error or Ctrl-C.
-pub(super) async fn until_interrupted(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    tokio::select! {
-        served = serving => served,
-        // Ctrl-C is the regular way to end the proxy.
-        _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 

@@ -22,6 +22,7 @@ mod events;
 mod fetch;
 mod files;
 mod image;
+mod interrupt;
 mod inventory;
 mod level;
 mod log;

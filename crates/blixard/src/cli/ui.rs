@@ -15,8 +15,9 @@ use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use super::api::{loopback, until_interrupted};
+use super::api::loopback;
 use super::connect::NodeAddress;
+use super::interrupt::until_interrupted;
 use super::output;
 use crate::failure::{Exit, Failure};
 

@@ -28,6 +28,7 @@ pub(super) async fn export(client: &Client, keys: &KeySelection, folder: &Path, 
         );
         bail!(Failure::new(Exit::Failure, message).next_step(next_step));
     }
+    let interrupted = crate::cli::interrupt::listen()?;
     std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let document = &keys.document;
     let values = futures::stream::iter(&entries)
@@ -44,7 +45,7 @@ pub(super) async fn export(client: &Client, keys: &KeySelection, folder: &Path, 
     };
     let written = tokio::select! {
         written = writing => written,
-        _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Interrupted, "the export was interrupted").into()),
+        () = interrupted => Err(Failure::new(Exit::Interrupted, "the export was interrupted").into()),
     };
     // If a value cannot be fetched, or the user interrupts the export, those before it are still exported.
     commit(&replacements)?;

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use blixard_api::Client;
 use blixard_core::{Protocol, PublishedPort, VmName};
 use blixard_node::transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
@@ -18,7 +18,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::super::output;
+use super::super::{interrupt, output};
 use super::ssh::boot::CLOSED_PORT;
 use crate::failure::{Exit, Failure};
 
@@ -47,6 +47,7 @@ pub(super) async fn run(client: &Client, name: &VmName, ports: &[PublishedPort])
     // The usual soft limit is 1024. If it stays, a connection that cannot be accepted gets its line.
     let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
 
+    let interrupted = interrupt::listen()?;
     let mut listeners = Vec::new();
     for port in ports {
         let address = SocketAddr::new(port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port.host_port);
@@ -64,7 +65,10 @@ pub(super) async fn run(client: &Client, name: &VmName, ports: &[PublishedPort])
             pass(local, Stream::new(tunnel.into_inner())).await
         })
     });
-    until_interrupted(join_all(serving)).await
+    tokio::select! {
+        _ = join_all(serving) => Ok(()),
+        () = interrupted => Ok(()),
+    }
 }
 
 /// Names those who can connect to an address of this host. Guests reach its loopback addresses too.
@@ -93,13 +97,6 @@ pub(super) fn listen(first: SocketAddr, ports: usize) -> anyhow::Result<TcpListe
     bind(first).or_else(|error| others.find_map(|address| bind(address).ok()).ok_or(error)).map_err(|error| {
         Failure::new(Exit::Failure, format!("listen on {first}: {error}")).next_step("choose another local port").into()
     })
-}
-
-pub(super) async fn until_interrupted(serving: impl Future) -> anyhow::Result<()> {
-    tokio::select! {
-        _ = serving => Ok(()),
-        interrupted = tokio::signal::ctrl_c() => interrupted.context("wait for Ctrl-C"),
-    }
 }
 
 /// Handles each connection of a listener, and reports those that fail. Never returns.

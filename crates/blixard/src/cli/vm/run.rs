@@ -98,6 +98,7 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
                 vm.definition.name = numbered(number)?;
             }
         };
+        let interrupted = crate::cli::interrupt::listen()?;
         let limit = Limit { time: run.patience.time, exit: Exit::WaitFailed };
         let wait = Wait { name: view.name.clone(), id: view.id, goal: Goal::Settled(view.desired), limit };
         let view = wait.run(client).await?.unwrap_or(view);
@@ -110,7 +111,7 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
         // the wait for ssh reports the reason.
         tokio::select! {
             _ = tokio::time::timeout(NETWORK_WAIT_MAX.min(run.patience.time), boot::wait_for_network(client, name)) => {}
-            _ = tokio::signal::ctrl_c() => return Err(Failure::new(Exit::Interrupted, "interrupted").into()),
+            () = interrupted => return Err(Failure::new(Exit::Interrupted, "interrupted").into()),
         }
         Ok(view.name)
     };

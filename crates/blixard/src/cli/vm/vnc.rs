@@ -15,8 +15,8 @@ use des::cipher::{BlockEncrypt, KeyInit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::super::output;
-use super::forward::{listen, pass, serve, until_interrupted};
+use super::super::{interrupt, output};
+use super::forward::{listen, pass, serve};
 use crate::failure::{Exit, Failure};
 
 /// First port of VNC, which is display 0, and the number of displays that are tried.
@@ -44,7 +44,7 @@ pub(super) async fn run(client: &Client, name: &VmName, port: Option<u16>) -> an
     let ports = if port.is_some() { 1 } else { VNC_DISPLAYS };
     let listener = listen((Ipv4Addr::LOCALHOST, port.unwrap_or(VNC_PORT)).into(), ports)?;
 
-    let password = new_password()?;
+    let (password, interrupted) = (new_password()?, interrupt::listen()?);
     let (address, text) = (listener.local_addr()?, String::from_utf8_lossy(&password));
     output::note(&format!("open vnc://{address} in a VNC viewer, with the password {text}; Ctrl-C ends"));
     let show = |mut viewer| async move {
@@ -54,7 +54,10 @@ pub(super) async fn run(client: &Client, name: &VmName, port: Option<u16>) -> an
         timeout(GUEST_TIMEOUT, greet_qemu(&mut screen)).await.map_err(|_| anyhow!("the VM does not answer"))??;
         pass(viewer, screen).await
     };
-    until_interrupted(serve(listener, format!("the screen of VM {name}"), show)).await
+    tokio::select! {
+        _ = serve(listener, format!("the screen of VM {name}"), show) => Ok(()),
+        () = interrupted => Ok(()),
+    }
 }
 
 /// Reports at once what would fail for every viewer.

@@ -106,6 +106,7 @@ impl Wait {
     /// # Errors
     /// Fails when the goal can no longer be reached, at the time limit, or when the user interrupts.
     pub(in crate::cli) async fn run(&self, client: &Client) -> anyhow::Result<Option<VmView>> {
+        let interrupted = crate::cli::interrupt::listen()?;
         let line = StatusLine::start();
         line.set(&format!("vm {}: no node has reported its state yet", self.name));
         let mut last = None;
@@ -120,7 +121,7 @@ impl Wait {
             biased;
             end = follow => end?,
             () = tokio::time::sleep(self.limit.time) => End::TimedOut,
-            _ = tokio::signal::ctrl_c() => End::Interrupted,
+            () = interrupted => End::Interrupted,
         };
         drop(line);
         let name = &self.name;
