@@ -120,6 +120,11 @@ pub(super) fn agent(folder: &Folder) -> Result<Option<Session>, GuestError> {
 pub(super) fn monitor(folder: &Folder) -> Result<Session, GuestError> {
     match folder.connect(MONITOR_SOCKET) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            // The guard removes the socket of a guest that has ended, before it records the end.
+            let plan = folder.plan().map_err(io::Error::other)?;
+            if plan.is_none_or(|plan| plan.sockets.iter().any(|socket| socket == MONITOR_SOCKET)) {
+                return Err(GuestError::NotRunning);
+            }
             Err(GuestError::NeedsRestart("an earlier release of Blixard started the vm"))
         }
         stream => Ok(Session::monitor(stream?, MONITOR_TIMEOUT)?),

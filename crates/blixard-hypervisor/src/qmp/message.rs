@@ -13,7 +13,7 @@ pub(super) const AGENT_MARK: u8 = 0xff;
 pub(crate) trait Command: Serialize {
     /// Name of the command in the protocol.
     const NAME: &str;
-    type Answer: DeserializeOwned;
+    type Output: DeserializeOwned;
 }
 
 /// Defines commands, each as `Type "name" { arguments } -> Answer;`.
@@ -29,7 +29,7 @@ macro_rules! commands {
 
         impl super::message::Command for $command {
             const NAME: &str = $name;
-            type Answer = $answer;
+            type Output = $answer;
         }
     )*};
 }
@@ -85,7 +85,7 @@ pub(super) struct Reply {
 
 impl Reply {
     /// Decodes the answer to a command.
-    pub(super) fn answer<C: Command>(self) -> io::Result<C::Answer> {
+    pub(super) fn answer<C: Command>(self) -> io::Result<C::Output> {
         serde_json::from_value(self.result.map_err(io::Error::other)?)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("answer to {}: {error}", C::NAME)))
     }
@@ -183,7 +183,7 @@ impl QemuEvent {
 }
 
 /// Finds the answer to a [named](Request::named) request in the whole output of a monitor.
-pub(crate) fn answer_in<C: Command>(output: &[u8]) -> Option<C::Answer> {
+pub(crate) fn answer_in<C: Command>(output: &[u8]) -> Option<C::Output> {
     output.split(|&byte| byte == b'\n').find_map(|line| match Message::decode(line)? {
         Message::Reply(reply) if reply.id.as_deref() == Some(C::NAME) => reply.answer::<C>().ok(),
         _ => None,

@@ -48,13 +48,13 @@ impl Session {
     }
 
     /// Executes a command, and returns its answer.
-    pub(crate) fn execute<C: Command>(&mut self, command: &C) -> io::Result<C::Answer> {
+    pub(crate) fn execute<C: Command>(&mut self, command: &C) -> io::Result<C::Output> {
         self.client.send(&Request::new(command))?;
         self.reply()?.answer::<C>()
     }
 
     /// Executes a command that takes a descriptor.
-    pub(crate) fn execute_with_fd<C: Command>(&mut self, command: &C, fd: BorrowedFd<'_>) -> io::Result<C::Answer> {
+    pub(crate) fn execute_with_fd<C: Command>(&mut self, command: &C, fd: BorrowedFd<'_>) -> io::Result<C::Output> {
         self.client.send_with_fd(&Request::new(command), fd)?;
         self.client.flush()?;
         self.reply()?.answer::<C>()

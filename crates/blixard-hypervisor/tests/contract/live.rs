@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 
-use blixard_hypervisor::{Disk, Driver, TunnelEnd};
+use blixard_hypervisor::{Disk, Driver, GuestError, TunnelEnd};
 use serde_json::Value;
 
 use crate::Case;
@@ -75,6 +75,13 @@ fn is_changed_and_its_records_follow(bench: &QemuBench) {
     std::fs::write(path("spec.json"), spec.to_string()).unwrap();
     eventually("the guest of an older release to grow", || driver.grow(vm, 1, 1280).ok());
     assert_eq!(record("machine.json"), at_start);
+
+    // This is the folder just before the guard records the guest's end. Release 0.1.0 never has the socket.
+    std::fs::remove_file(path("monitor.sock")).unwrap();
+    assert!(matches!(driver.tunnel(vm, TunnelEnd::Port(80)), Err(GuestError::NotRunning)));
+    plan.as_object_mut().unwrap().remove("sockets").unwrap();
+    std::fs::write(path("plan.json"), plan.to_string()).unwrap();
+    assert!(matches!(driver.tunnel(vm, TunnelEnd::Port(80)), Err(GuestError::NeedsRestart(_))));
 }
 
 fn tunnels_reach_the_guest(driver: &dyn Driver, vm: &str) {
