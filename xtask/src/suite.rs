@@ -24,6 +24,8 @@ const LONGEST: [&str; 4] = ["e2e", "cluster", "contract", "blixard_blobs"];
 const SIMULATOR: &str = "blixard-simulator";
 /// A program that only the deep run includes.
 const DEEP: &str = "browser";
+/// Longest part of a test's panic that the summary repeats.
+const PANIC_BYTES_MAX: usize = 1500;
 
 /// Duration of a test.
 #[derive(Debug, PartialEq)]
@@ -60,7 +62,7 @@ pub(crate) fn run(is_deep: bool, variables: &[(&str, &str)]) -> Result<Vec<Timed
             Err(error) => failed.push(format!("{name}: {error:#}")),
         }
     }
-    ensure!(failed.is_empty(), "{}", failed.join("; "));
+    ensure!(failed.is_empty(), "{}", failed.join("\n"));
     // Only cargo can build the examples in doc comments.
     process::check(
         process::cargo().args(["test", "--workspace", "--locked", "--doc", "--quiet"]).current_dir(workspace_root()),
@@ -115,10 +117,23 @@ fn run_one(program: &Program, variables: &[(&str, &str)]) -> Result<Vec<Timed>> 
     if !output.status.success() {
         println!("{output_text}{}", String::from_utf8_lossy(&output.stderr));
     }
-    ensure!(output.status.success(), "{} ended with {}", program.executable.display(), output.status);
+    // A log that is cut keeps its end, where this error stands.
+    let path = program.executable.display();
+    ensure!(output.status.success(), "{path} ended with {}{}", output.status, panics(&output_text));
     let times: Vec<Timed> = output_text.lines().filter_map(|line| parse_time(&program.name, line)).collect();
     println!("tests: {} passed in {} s ({} tests)", program.name, started.elapsed().as_secs(), times.len());
     Ok(times)
+}
+
+/// Returns the beginning of each failed test's panic in the output of a test program.
+fn panics(output: &str) -> String {
+    let of_test = |section: &str| {
+        let (name, text) = section.split_once(" stdout ----\n")?;
+        let panic = &text[text.find(&format!("thread '{name}'")).unwrap_or(0)..];
+        let message = panic.split("stack backtrace:").next()?.trim_end();
+        Some(format!("\n{}", &message[..message.floor_char_boundary(PANIC_BYTES_MAX)]))
+    };
+    output.split("\n---- ").skip(1).filter_map(of_test).collect()
 }
 
 /// Parses a line such as `test crash::one ... ok <1.234s>`.
@@ -146,6 +161,12 @@ mod tests {
         assert_eq!(parse_time("e2e", line), Some(expected));
         assert_eq!(parse_time("e2e", "test crash::nodes_die_at_random has been running for over 60 seconds"), None);
         assert_eq!(parse_time("e2e", "test result: ok. 6 passed; 0 failed; 0 ignored; finished in 11.54s"), None);
+    }
+
+    #[test]
+    fn the_summary_repeats_panics_without_logs_and_backtraces() {
+        let output = "failures:\n\n---- a::b stdout ----\nlog\nthread 'a::b' (1) panicked at b.rs:\nlate\nstack backtrace:\n 0: x";
+        assert_eq!(panics(output), "\nthread 'a::b' (1) panicked at b.rs:\nlate");
     }
 
     #[test]
