@@ -416,6 +416,13 @@ pub(crate) fn requests() -> Examples {
         ("vm_logs", head("GET /v1/vms/web/logs?follow=true&tail_bytes=100", "")),
         ("vm_console", head("GET /v1/vms/web/console?console=0f0e0d0c0b0a09080706050403020100&shown=4096", "")),
         ("vm_change", with_body("POST /v1/vms/web/change", json!({ "memory_mib": 512, "labels": { "a": null } }))),
+        (
+            "login_report",
+            with_body(
+                "POST /v1/logins/report",
+                json!({ "id": "ab".repeat(16), "generation": 2, "is_exclusive": true }),
+            ),
+        ),
         ("vm_login", with_body("POST /v1/vms/web/login", json!({ "key": "ecdsa-sha2-nistp256 AAAA" }))),
         ("vm_tunnel", head("GET /v1/vms/web/tunnel?port=22", "")),
         ("leave", with_body("POST /v1/cluster/leave", json!({ "force": false }))),

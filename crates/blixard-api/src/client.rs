@@ -10,6 +10,7 @@ mod definitions;
 mod documents;
 mod guests;
 mod local;
+mod logins;
 mod monitoring;
 mod notifications;
 mod reach;

@@ -1,6 +1,6 @@
 //! Keys and user certificates in the formats of OpenSSH.
 //!
-//! Each vm has an authority, whose key the nodes derive from the cluster's secret. The guest trusts it for logins as
+//! Each vm has an authority, whose key the nodes derive from the login secret. The guest trusts it for logins as
 //! root. A node signs the key of each client that may operate the vm, so guests need no list of clients.
 //!
 //! All keys use ECDSA, because OpenSSH verifies Ed25519 with slow code: each signature takes more than a tenth of a
@@ -26,6 +26,8 @@ const EXTENSIONS: [&str; 5] =
 
 /// User that certificates log in as.
 pub const USER: &str = "root";
+/// Comment of an authority in `authorized_keys`. The number of its login secret follows.
+pub const AUTHORITY_COMMENT: &str = "blixard-login-";
 
 /// Encodes fields as SSH does: each after its length.
 fn strings(fields: &[&[u8]]) -> Vec<u8> {

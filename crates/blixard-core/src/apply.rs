@@ -15,6 +15,7 @@ mod guests;
 mod history;
 mod images;
 mod level;
+mod logins;
 mod nodes;
 mod notifications;
 mod released;
@@ -162,6 +163,8 @@ impl State {
                 check_reporter(by, *node)?;
                 self.report_vm_disk(*disk, *node, *epoch, *present)
             }
+            Change::RotateLogins(secret) => self.rotate_logins(*secret),
+            Change::ReportLogin { id, generation, is_exclusive } => self.report_login(*id, *generation, *is_exclusive),
         }
     }
 

@@ -183,6 +183,7 @@ impl AuditEntry {
             [vm, ..] if vm.starts_with("vm=") => Some("change vm"),
             [recipient, "added", ..] if recipient.starts_with("recipient=") => Some("add recipient"),
             [recipient, "removed"] if recipient.starts_with("recipient=") => Some("remove recipient"),
+            ["logins", ..] => Some("rotate logins"),
             _ => None,
         };
         action.map_or_else(|| self.deed.to_string(), str::to_owned)

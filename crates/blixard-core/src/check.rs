@@ -69,7 +69,7 @@ impl State {
         let is_awaited = |notification| recipients.values().any(|known| awaits(known, notification));
         ensure(queue.iter().all(is_awaited), || "a notification waits for no recipient".into())?;
         ensure(full_disks.iter().all(|node| self.nodes.contains_key(node)), || "a full disk has no node".into())?;
-        let are_of_vms = self.guests.keys().all(|id| self.vms.contains_key(id));
+        let are_of_vms = self.guests.keys().chain(self.logins.unfinished.keys()).all(|id| self.vms.contains_key(id));
         let are_of_images = self.boot_modes.keys().all(|id| self.images.contains_key(id));
         ensure(are_of_vms && are_of_images, || "there are details of an unknown vm or image".into())?;
         self.check_definitions()?;

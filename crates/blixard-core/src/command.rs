@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DefineVm, Difference,
-    DiskId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, Node, NodeId, Note,
-    Observed, PrefetchReason, Recipient, RecipientName, Rejection, RequestId, Revision, SecretHash, Settings, Token,
-    TokenId, UnixMs, VmChange, VmId, VmName,
+    DiskId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, LoginSecret, Node,
+    NodeId, Note, Observed, PrefetchReason, Recipient, RecipientName, Rejection, RequestId, Revision, SecretHash,
+    Settings, Token, TokenId, UnixMs, VmChange, VmId, VmName,
 };
 
 /// Identity of a request.
@@ -300,6 +300,17 @@ pub enum Change {
         /// True if the node has the file.
         present: bool,
     },
+    /// Replaces the secret for logins to guests.
+    RotateLogins(LoginSecret),
+    /// Reports that a guest trusts the current login secret.
+    ReportLogin {
+        /// The VM.
+        id: VmId,
+        /// Number of that secret.
+        generation: u64,
+        /// True if the guest trusts no earlier secret.
+        is_exclusive: bool,
+    },
 }
 
 impl Change {
@@ -348,7 +359,11 @@ impl Change {
             | Self::RemoveRecipient(_)
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. } => FeatureLevel::SECOND,
-            Self::DefineVm(_) | Self::DeleteVmAt { .. } | Self::ReportVmDisk { .. } => FeatureLevel::THIRD,
+            Self::DefineVm(_)
+            | Self::DeleteVmAt { .. }
+            | Self::ReportVmDisk { .. }
+            | Self::RotateLogins(_)
+            | Self::ReportLogin { .. } => FeatureLevel::THIRD,
         }
     }
 
@@ -363,6 +378,8 @@ impl Change {
             | Self::GrantClient(_)
             | Self::AddRecipient { .. }
             | Self::RemoveRecipient(_)
+            | Self::RotateLogins(_)
+            | Self::ReportLogin { .. }
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
             Self::AddImage(_)
             | Self::DeleteImage(_)

@@ -68,6 +68,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.disks),
         decode: |state, json| from_json(json).map(|value| state.disks = value),
     },
+    Section {
+        name: "logins",
+        encode: |state| unless_default(&state.logins),
+        decode: |state, json| from_json(json).map(|value| state.logins = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

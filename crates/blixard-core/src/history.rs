@@ -268,6 +268,8 @@ pub enum EventKind {
         /// Its name.
         name: RecipientName,
     },
+    /// An admin has replaced the secret for logins to guests.
+    LoginsRotated,
 }
 
 /// Order of a user to a vm.
@@ -325,6 +327,7 @@ impl EventKind {
             Self::VmRenamed { .. } => "vm renamed",
             Self::RecipientAdded { .. } => "recipient added",
             Self::RecipientRemoved { .. } => "recipient removed",
+            Self::LoginsRotated => "logins rotated",
         }
     }
 

@@ -29,6 +29,7 @@ mod image;
 mod level;
 pub mod limits;
 mod log;
+mod login;
 mod membership;
 mod names;
 mod node;
@@ -73,6 +74,7 @@ pub use ids::{
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
+pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
 pub use names::NameError;
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};

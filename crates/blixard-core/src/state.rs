@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Audit, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret, EndpointId,
-    FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Node, NodeId, Notifications,
-    Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName,
+    FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node, NodeId,
+    Notifications, Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -69,6 +69,9 @@ pub struct State {
     /// Records of disks.
     #[serde(skip)]
     pub disks: BTreeMap<DiskId, Disk>,
+    /// Secrets for logins to guests.
+    #[serde(skip)]
+    pub logins: Logins,
 }
 
 impl State {

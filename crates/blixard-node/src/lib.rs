@@ -17,6 +17,7 @@ mod history;
 mod http;
 mod lazy;
 mod listener;
+mod login_authority;
 mod logs;
 mod node;
 mod notify;

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_core::{
-    Action, Actor, Ages, Change, Command, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, Order, UnixMs, VmId,
-    reconcile,
+    Action, Actor, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, Order, UnixMs,
+    VmId, reconcile,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -98,6 +98,7 @@ fn observe(world: &World, number: u64, agent_state: &Mutex<AgentState>, begun: H
     let mut view = LocalView::default();
     world.with_host(number, |host| {
         view.vms.clone_from(&host.guests.vms);
+        view.disks = host.guests.vms.keys().copied().map(DiskId::of_vm).collect();
         view.images = host.guests.images.iter().map(|image| (*image, LocalImage::Complete)).collect();
     });
     let mut agent_state = lock(agent_state);

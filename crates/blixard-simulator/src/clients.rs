@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, DefineVm, EndpointId, Mebibytes, Outcome,
-    RequestId, RequestKey, RestartPolicy, Settings, UnixMs, VmDefinition, VmId, VmName,
+    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, DefineVm, EndpointId, FeatureLevel,
+    Mebibytes, Outcome, RequestId, RequestKey, RestartPolicy, Settings, UnixMs, VmDefinition, VmId, VmName,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -166,7 +166,16 @@ fn definition(world: &World, name: VmName) -> VmDefinition {
     definition
 }
 
-/// Creates, starts, stops, restarts and deletes vms.
+/// Returns the definition of a vm in the replica of some node, if that has the feature level to change it.
+fn known_definition(world: &World, vm: VmId) -> Option<VmDefinition> {
+    let (raft, _) = world.raft_of(any_node(world))?;
+    raft.read(|state| {
+        let vm = state.vms.get(&vm).filter(|_| state.level >= FeatureLevel::THIRD)?;
+        Some(state.definition(vm).into_owned())
+    })
+}
+
+/// Creates, starts, stops, restarts, resizes and deletes vms.
 pub(crate) async fn vms(world: Arc<World>) {
     let from = OUTSIDE + 100;
     let mut vms: Vec<VmId> = Vec::new();
@@ -174,13 +183,21 @@ pub(crate) async fn vms(world: Arc<World>) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(100, 900)).await;
         let change = match world.rng.pick(&vms).copied() {
-            Some(vm) if vms.len() >= VMS_MAX || world.rng.percent(60) => match world.rng.between(0, 3) {
+            Some(vm) if vms.len() >= VMS_MAX || world.rng.percent(60) => match world.rng.between(0, 4) {
                 0 => Change::StopVm { id: vm, timeout_ms: 2_000 },
                 1 => Change::StartVm(vm),
                 2 => Change::RestartVm { id: vm, timeout_ms: 2_000 },
+                3 => {
+                    let Some(definition) = known_definition(&world, vm) else { continue };
+                    let mut change = DefineVm::change(vm, definition);
+                    change.revision = Some(change.definition.revision());
+                    change.definition.memory = Mebibytes(world.rng.between(1, 3) * 1024);
+                    Change::DefineVm(Box::new(change))
+                }
                 _ => {
                     vms.retain(|other| *other != vm);
-                    Change::DeleteVm(vm)
+                    let revision = known_definition(&world, vm).map(|definition| definition.revision());
+                    revision.map_or(Change::DeleteVm(vm), |revision| Change::DeleteVmAt { id: vm, revision })
                 }
             },
             _ => {

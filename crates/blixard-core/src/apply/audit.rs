@@ -105,10 +105,18 @@ impl State {
                 (AuditOperation::ChangeSettings, format!("recipient={name} added kind={}", recipient.kind.word()))
             }
             Change::RemoveRecipient(name) => (AuditOperation::ChangeSettings, format!("recipient={name} removed")),
+            Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => {
+                (AuditOperation::ChangeSettings, "logins rotated".to_owned())
+            }
+            Change::ReportLogin { id, generation, is_exclusive } => {
+                let others = if *is_exclusive { "removed" } else { "kept" };
+                (AuditOperation::ChangeSettings, format!("logins vm={} secret={generation} earlier={others}", vm(id)))
+            }
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
             Change::UpdateNode(_)
+            | Change::RotateLogins(_)
             | Change::WantCopy { .. }
             | Change::ReportCopy { .. }
             | Change::PlaceVm { .. }

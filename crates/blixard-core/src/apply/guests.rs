@@ -20,6 +20,7 @@ impl State {
         self.forget_definition(id);
         self.guests.remove(&id);
         self.forget_disk_of(id);
+        self.logins.unfinished.remove(&id);
     }
 
     pub(super) fn report_guest(&mut self, id: VmId, node: NodeId, run: u64, report: &GuestReport) -> Outcome {

@@ -96,7 +96,11 @@ impl State {
             Change::RemoveRecipient(name) if self.level >= FeatureLevel::THIRD => {
                 one(EventKind::RecipientRemoved { name: name.clone() })
             }
+            // The founder of a cluster sets the first secret.
+            Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => one(EventKind::LoginsRotated),
             Change::ChangeSettings(_)
+            | Change::RotateLogins(_)
+            | Change::ReportLogin { .. }
             | Change::RevokeToken(_)
             | Change::AdmitNode { .. }
             | Change::UpdateNode(_)

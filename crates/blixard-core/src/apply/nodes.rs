@@ -128,6 +128,7 @@ impl State {
         for vm in detached {
             self.guests.remove(&vm);
             self.forget_disk_of(vm);
+            self.logins.unfinished.remove(&vm);
             self.finish_resize(vm);
             if !self.vms.contains_key(&vm) {
                 self.forget_details(vm);

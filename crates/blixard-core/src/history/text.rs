@@ -82,6 +82,7 @@ impl fmt::Display for EventKind {
             Self::VmRenamed { vm, from } => write!(f, "vm {from} was renamed to {vm}"),
             Self::RecipientAdded { name } => write!(f, "recipient {name} gets notifications"),
             Self::RecipientRemoved { name } => write!(f, "recipient {name} no longer gets notifications"),
+            Self::LoginsRotated => write!(f, "the secret for logins to guests was replaced"),
             Self::ImageAhead { image, node, reason } => {
                 write!(f, "node {node} is to fetch image {image} ahead of need: {reason}")
             }

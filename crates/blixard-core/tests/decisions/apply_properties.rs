@@ -171,6 +171,7 @@ proptest! {
                 | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. }
                 | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } => false,
+                Change::RotateLogins(_) => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),
                 _ => true,

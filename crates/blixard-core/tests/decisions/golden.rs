@@ -9,9 +9,9 @@ use std::path::PathBuf;
 
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
-    ConfigFile, DefineVm, DiskId, DocumentsSecret, FeatureLevel, Firmware, LogPosition, NodeId, Note, Observed, Phase,
-    PrefetchReason, RestartPolicy, Revision, SecretHash, Seed, Settings, State, Strategy, Token, TokenId, Topic,
-    UnixMs, VmId, VmSpec,
+    ConfigFile, DefineVm, DiskId, DocumentsSecret, FeatureLevel, Firmware, LogPosition, LoginSecret, NodeId, Note,
+    Observed, Phase, PrefetchReason, RestartPolicy, Revision, SecretHash, Seed, Settings, State, Strategy, Token,
+    TokenId, Topic, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
@@ -149,6 +149,8 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         Change::DefineVm(Box::new(full_definition(id))),
         Change::DeleteVmAt { id, revision: Revision([3; 16]) },
         Change::ReportVmDisk { disk: DiskId::of_vm(id), node: member, epoch: 3, present: true },
+        Change::RotateLogins(LoginSecret([9; 32])),
+        Change::ReportLogin { id, generation: 2, is_exclusive: true },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -203,6 +205,8 @@ fn file_of(change: &Change) -> &'static str {
         Change::DefineVm(_) => "define_vm",
         Change::DeleteVmAt { .. } => "delete_vm_at",
         Change::ReportVmDisk { .. } => "report_vm_disk",
+        Change::RotateLogins(_) => "rotate_logins",
+        Change::ReportLogin { .. } => "report_login",
     }
 }
 
@@ -325,5 +329,17 @@ fn records_of_disks_keep_their_encoding() {
     crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
     assert!(state.is_disk_made(vm_id(1)));
     check("state_disks", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn login_secrets_keep_their_encoding() {
+    let mut state = full_state();
+    crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
+    for byte in [8, 9] {
+        state.apply(&crate::generator::by_user(9, Change::RotateLogins(LoginSecret([byte; 32])))).unwrap();
+    }
+    assert_eq!(state.vms_with_earlier_login().count(), 1);
+    check("state_logins", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

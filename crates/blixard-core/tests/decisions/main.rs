@@ -18,6 +18,7 @@ mod golden;
 mod handover;
 mod history;
 mod level;
+mod logins;
 mod membership;
 mod notifications;
 mod phase;

@@ -145,7 +145,7 @@ impl Agent {
             let launch = agent.inner.raft.read(|state| describe(state, vm, numbers, files));
             let launch = launch.context("the vm no longer exists")?;
 
-            tracing::info!(%vm, name = %record.name, epoch, run, restarts, "launching a vm");
+            tracing::info!(%vm, name = %definition.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
             let launch = agent.blocking(move |driver| driver.start(&launch));
             let launched = launch.instrument(trace::here(|| info_span!(target: trace::TARGET, "driver"))).await;

@@ -12,7 +12,7 @@ use hypervisor::{
 };
 
 use crate::lazy::LazyDisks;
-use blixard_api::ssh;
+use crate::login_authority;
 use blixard_blobs::Images;
 
 /// Numbers that identify a launch of a vm.
@@ -79,7 +79,7 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
     }
     launch.uefi = mode.firmware == Firmware::Uefi;
     launch.screen = mode.cdrom || definition.screen;
-    launch.login_authority = login_authority(state, vm).map(|authority| authority.public_key().to_string());
+    launch.login_authority = login_authority::trusted(state, vm).map(|login| login_authority::line(login, id));
     Some(launch)
 }
 
@@ -140,12 +140,6 @@ pub(super) fn port_forwards(definition: &VmDefinition) -> Vec<PortForward> {
 
 pub(super) fn disk_bytes(definition: &VmDefinition) -> Option<u64> {
     definition.disks.first().map(|disk| disk.size.0 << 20)
-}
-
-/// Returns the key that signs logins to a vm's guest, unless its user has turned them off.
-pub(crate) fn login_authority(state: &State, vm: &Vm) -> Option<ssh::Key> {
-    let secret = state.documents_secret.as_ref().filter(|_| state.definition(vm).first_boot.login)?;
-    Some(ssh::Key::of_authority(&[&secret.0[..], &vm.id.0].concat()))
 }
 
 /// Finds out how a complete and inspected image boots.

@@ -43,7 +43,7 @@ use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::{AGENT_LOOP, Metrics};
 pub(crate) use cache::{CachedImage, FreeSpaceError};
-pub(crate) use launch::{boot_mode_of, check as check_launch, login_authority};
+pub(crate) use launch::{boot_mode_of, check as check_launch};
 pub(crate) use observe::list_with_halts;
 pub(crate) use verify::{Verification, VerifyState};
 

@@ -12,6 +12,7 @@ mod net;
 use std::time::Duration;
 
 pub use blixard_api::{Checkup, Finding, Severity};
+use blixard_core::VmName;
 pub(crate) use disks::Disks;
 pub(crate) use group::{Group, KeyConflict, Transfer};
 pub(crate) use host::Host;
@@ -23,6 +24,8 @@ pub(crate) use net::{Net, Peer};
 pub(crate) struct Facts {
     pub(crate) host: Host,
     pub(crate) disks: Disks,
+    /// VMs of this node whose guests may still trust a login secret that was replaced.
+    pub(crate) earlier_logins: Vec<VmName>,
     pub(crate) net: Net,
     pub(crate) group: Group,
     /// Last key conflict that this node noticed, and the time since then.
@@ -34,6 +37,13 @@ pub(crate) struct Facts {
 pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = facts.host.findings();
     findings.extend(facts.disks.findings());
+    findings.extend(facts.earlier_logins.iter().map(|name| {
+        Finding::warning(
+            "logins",
+            format!("VM {name} may still accept logins with a secret that was replaced"),
+            "start the VM, and run `blixard cluster rotate-logins --finish`",
+        )
+    }));
     findings.extend(facts.net.clocks());
     findings.extend(facts.net.findings());
     findings.extend(facts.net.peers.iter().map(Peer::finding));

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::{
-    Actor, Change, Client, ClientRole, ClusterId, Command, DocumentsSecret, Generation, Node as NodeRecord, NodeId,
-    Rejection, State,
+    Actor, Change, Client, ClientRole, ClusterId, Command, DocumentsSecret, FeatureLevel, Generation, LoginSecret,
+    Node as NodeRecord, NodeId, Rejection, State,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -168,6 +168,11 @@ impl JoinContext<'_> {
             let mut secret = [0; 32];
             getrandom::fill(&mut secret).context("generate the secret of the documents")?;
             self.write(Change::SetDocumentsSecret(DocumentsSecret(secret))).await?;
+        }
+        if self.raft.read(|state| state.level >= FeatureLevel::THIRD && state.logins.current.is_none()) {
+            let mut secret = [0; 32];
+            getrandom::fill(&mut secret).context("generate the secret for logins to guests")?;
+            self.write(Change::RotateLogins(LoginSecret(secret))).await?;
         }
         // Creates a token that never expires, in a file that only this user can read. Other nodes of the same user find
         // it by the cluster's id.

@@ -8,6 +8,7 @@ mod catalogs;
 mod changes;
 mod consensus;
 mod discovery;
+mod disks;
 mod documents;
 mod hostile;
 mod idle;

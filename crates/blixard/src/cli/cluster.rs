@@ -14,6 +14,7 @@ use super::recover::{self, Recover};
 use super::status;
 use super::upgrade;
 use super::values::{self, Ttl, Uses};
+use super::vm::ssh::rotation;
 use super::voters;
 
 /// Commands of `blixard cluster`.
@@ -146,6 +147,12 @@ Each voter has a record with its addresses. The records contain no secret. Publi
         #[command(flatten)]
         output: Output,
     },
+    /// Replace the secret that signs logins to guests, for example after the removal of a node. Changes running guests
+    /// over ssh.
+    #[command(after_help = "Examples:
+  blixard cluster rotate-logins
+  blixard cluster rotate-logins --finish       after starting the VMs that were stopped")]
+    RotateLogins(rotation::Rotate),
     /// Show writes to the cluster: the time, client and outcome of each. Rejected writes are included.
     #[command(after_help = "Examples:
   blixard cluster log
@@ -255,6 +262,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Grant(grant) => client::grant(client, grant).await,
         Verb::Revoke { client: revoked, output } => client::revoke(client, revoked, output).await,
         Verb::Clients { output } => client::list(client, output).await,
+        Verb::RotateLogins(rotate) => rotation::run(client, &node, rotate).await,
         Verb::Log(log) => audit::run(client, log).await,
     })
     .await

@@ -39,7 +39,8 @@ fn every_command_shows_examples() {
     seen.sort();
     let expected = "api openapi|api proxy|apply|catalog follow|catalog list|catalog publish|catalog pull|catalog \
                     unfollow|catalog withdraw|client id|cluster clients|cluster discover|cluster dns-record|cluster \
-                    grant|cluster join|cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster set|cluster status|cluster token \
+                    grant|cluster join|cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster \
+                    rotate-logins|cluster set|cluster status|cluster token \
                     create|cluster token list|cluster token revoke|cluster transfer-leader|cluster upgrade|cluster \
                     voters|completions|config show|context add|context list|context remove|context show|context \
                     use|doc create|doc delete|doc export|doc get|doc join|doc leave|doc list|doc ls|doc set|doc \
@@ -66,6 +67,7 @@ fn the_examples_are_valid_commands() {
         "cluster token create",
         "cluster grant",
         "cluster revoke",
+        "cluster rotate-logins",
         "cluster clients",
         "cluster log",
         "client id",

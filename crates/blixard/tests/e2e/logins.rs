@@ -65,7 +65,29 @@ fn commands_and_copies_behave_as_their_users_expect() {
     trees_are_copied_exactly(&guest);
     targets_are_found_as_cp_finds_them(&guest);
     the_configuration_of_ssh_changes_nothing(&guest);
+    a_rotation_ends_logins_with_the_earlier_secret(&guest);
     failures_name_their_reason(&guest);
+}
+
+fn a_rotation_ends_logins_with_the_earlier_secret(guest: &Guest) {
+    guest.output("echo '# own line' >>.ssh/authorized_keys");
+    guest.on_host("cp state/ssh/*/key earlier; cp state/ssh/*/web.blixard-cert.pub earlier-cert.pub");
+    let with_earlier = || guest.run(&["vm", "exec", "--identity", "earlier", "web", "true"]);
+    with_earlier().ends_with(0);
+
+    // A guest that cannot be changed keeps its logins, and is named until the rotation is finished.
+    guest.output("mkdir -p .ssh/authorized_keys.new");
+    let partial = guest.run(&["cluster", "rotate-logins"]).ends_with(1);
+    assert!(partial.stdout.contains("authorized_keys.new") && partial.stderr.contains("--finish"), "{partial:?}");
+    let is_named = || guest.run(&["doctor", "--node", "2"]).stdout.contains("VM web may still accept logins");
+    eventually("the warning of the doctor", || is_named().then_some(()));
+    guest.output("rm -r .ssh/authorized_keys.new");
+
+    assert_eq!(guest.run(&["cluster", "rotate-logins", "--finish", "-o", "name"]).ends_with(0).stdout, "web\n");
+    assert!(with_earlier().ends_with(255).stderr.contains("refused the login"));
+    let keys = guest.output("sed 's/ ecdsa[^ ]* [^ ]*//' .ssh/authorized_keys");
+    assert_eq!(keys, "# own line\ncert-authority,from=\"10.0.2.2\" blixard-login-2\n");
+    eventually("the end of the warning", || (!is_named()).then_some(()));
 }
 
 fn commands_take_the_usual_forms(guest: &Guest) {

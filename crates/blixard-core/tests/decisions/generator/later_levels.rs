@@ -1,6 +1,8 @@
 //! Commands of feature levels above 1.
 
-use blixard_core::{BootMode, DefineVm, FeatureLevel, Firmware, Mebibytes, Revision, Topic, VmChange, VmDefinition};
+use blixard_core::{
+    BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes, Revision, Topic, VmChange, VmDefinition,
+};
 
 use super::*;
 use crate::notifications::add_recipient;
@@ -20,6 +22,9 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         1 => (recipient(), 0_u64..4).prop_map(|(name, number)| Change::ReportDelivery { name: name.parse().unwrap(), number }),
         1 => (node_id(), any::<bool>()).prop_map(|(node, is_full)| Change::ReportDisk { node, is_full, free_mib: 70 }),
         8 => define().prop_map(|command| Change::DefineVm(Box::new(command))),
+        1 => any::<u8>().prop_map(|byte| Change::RotateLogins(LoginSecret([byte; 32]))),
+        2 => (any_vm(), 0_u64..3, any::<bool>())
+            .prop_map(|(id, generation, is_exclusive)| Change::ReportLogin { id, generation, is_exclusive }),
         6 => crate::disks::any_report(),
         1 => any_vm().prop_map(|id| Change::DeleteVmAt { id, revision: Revision([0; 16]) }),
     ]
@@ -47,6 +52,10 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *by = Actor::Node(*node);
         }
         Change::ReportVmDisk { disk, node, epoch, .. } => *by = crate::disks::adapt_report(disk, node, epoch, state),
+        Change::ReportLogin { id, generation, .. } => {
+            *id = nearest(&state.vms, *id);
+            *generation = state.current_login().map_or(*generation, |current| current.number);
+        }
         Change::DefineVm(command) if !command.is_new => {
             command.id = nearest(&state.vms, command.id);
             if let Some(vm) = state.vms.get(&command.id) {

@@ -47,7 +47,13 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     });
     let key_conflict = last_key_conflict(server.inner.transport.id());
     let host = host.map_err(anyhow::Error::from)?;
-    let facts = Facts { host, disks: disks(&server), net, group, key_conflict, transfers: stuck.collect() };
+    let earlier_logins = server.inner.raft.read(|state| {
+        let here =
+            state.vms_with_earlier_login().filter(|vm| vm.placement.is_some_and(|at| at.node == server.inner.me));
+        here.map(|vm| vm.name.clone()).collect()
+    });
+    let facts =
+        Facts { host, disks: disks(&server), earlier_logins, net, group, key_conflict, transfers: stuck.collect() };
     Ok(Json(Checkup { node: Some(server.inner.me), findings: doctor::evaluate(&facts) }))
 }
 

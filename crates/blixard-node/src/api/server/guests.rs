@@ -13,7 +13,7 @@ use http::{StatusCode, header};
 use super::forward::ById;
 use super::outage::Source;
 use super::{Body, Freshness, Json, Path, Query, Server, vms};
-use crate::agent::login_authority;
+use crate::login_authority;
 use blixard_runtime::clock;
 
 /// Lifetime of a certificate. It is used at once, but the clock of a guest may be hours ahead.
@@ -87,7 +87,7 @@ pub(super) async fn log_in(
 ) -> Result<(Source, Json<LoginView>), Fault> {
     let key = request.key.parse().map_err(|error| Fault::bad_request(format!("key: {error}")))?;
     let ((source, vm), client) = (vms::find(&server, &name).await?, context.caller.0);
-    let authority = server.inner.raft.read(|state| login_authority(state, &vm)).ok_or_else(|| {
+    let login = server.inner.raft.read(|state| login_authority::trusted(state, &vm)).ok_or_else(|| {
         let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
         Fault::new(FaultKind::Conflict, text)
     })?;
@@ -95,5 +95,6 @@ pub(super) async fn log_in(
     getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     tracing::info!(client = %client.short(), vm = %name, "signed a login to a guest");
     let (holder, end) = (format!("blixard client {client}"), clock::now().plus_ms(CERTIFICATE_MS));
-    Ok((source, Json(LoginView { certificate: authority.certificate(key, &holder, end, nonce) })))
+    let certificate = login_authority::key(login, vm.id).certificate(key, &holder, end, nonce);
+    Ok((source, Json(LoginView { certificate })))
 }

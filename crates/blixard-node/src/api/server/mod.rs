@@ -23,6 +23,7 @@ mod handler;
 mod images;
 mod leadership;
 mod liveness;
+mod logins;
 mod logs;
 mod monitoring;
 mod notifications;

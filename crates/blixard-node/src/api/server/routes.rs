@@ -27,8 +27,8 @@ use super::handler::BoxedHandler;
 use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
 use super::{
     Server, audit, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
-    events, guests, images, leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach,
-    recovery, relays, shares, tokens, vms,
+    events, guests, images, leadership, logins, logs, monitoring, notifications, peer, peers, queue, rate_limits,
+    reach, recovery, relays, shares, tokens, vms,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
@@ -36,7 +36,7 @@ use blixard_api::{
     CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView,
     DocumentShareView, DocumentView, EntryView, EventView, ExplainView, Fault, FaultKind, HistoryView, ImageView,
     LevelView, LimitsView, LogPage, LoginView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView,
-    PingView, PullView, RecipientView, RecoveryView, RelayedView, TokenView, VerificationView, VmView,
+    PingView, PullView, RecipientView, RecoveryView, RelayedView, RotationView, TokenView, VerificationView, VmView,
 };
 use blixard_transport::http::Caller;
 
@@ -215,6 +215,16 @@ fn table() -> Vec<Route> {
         route(Admin, Method::DELETE, "/v1/recipients/{name}", notifications::remove, "Remove a recipient.", json::<()>),
         route(Admin, Method::POST, "/v1/recipients/{name}/test", notifications::test, "Test a recipient.", json::<()>)
             .about(Leader, "/recipients/{name}/test"),
+        route(Admin, Method::GET, "/v1/logins", logins::show, "List guests with an old secret.", json::<RotationView>),
+        route(
+            Admin,
+            Method::POST,
+            "/v1/logins/rotate",
+            logins::rotate,
+            "Replace the login secret.",
+            json::<RotationView>,
+        ),
+        route(Admin, Method::POST, "/v1/logins/report", logins::report, "Report a guest's new secret.", json::<()>),
         route(Viewer, Method::GET, "/v1/audit", audit::list, "List the audit trail.", json::<Vec<AuditView>>),
         route(Viewer, Method::GET, "/v1/audit/watch", audit::watch, "Follow the audit trail.", lines::<AuditView>),
         route(Operator, Method::POST, "/v1/blobs", images::upload, "Upload a blob for an image.", json::<BlobView>),

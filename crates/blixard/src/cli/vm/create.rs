@@ -84,9 +84,6 @@ pub(super) struct Settings {
     /// Boot only when the whole image is on the node.
     #[arg(long)]
     no_lazy: bool,
-    /// Do not prepare the guest for `blixard vm ssh`: add no login for root, and install no guest agent.
-    #[arg(long)]
-    no_login: bool,
     #[command(flatten)]
     released: ReleasedProperties,
     #[command(flatten)]
@@ -160,7 +157,6 @@ impl Settings {
         definition.publish(&self.publish);
         definition.restart = self.restart;
         definition.lazy = (self.lazy || self.no_lazy).then_some(self.lazy);
-        definition.first_boot.login = !self.no_login;
 
         let edits = self.properties.read()?;
         self.released.change().edit(&mut definition)?;

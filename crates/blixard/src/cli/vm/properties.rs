@@ -91,6 +91,9 @@ pub(super) struct Properties {
     /// key. May be repeated.
     #[arg(long = "config-file", value_name = "PATH=doc:DOCUMENT/KEY")]
     config_files: Vec<ConfigSource>,
+    /// Do not prepare the guest for `blixard vm ssh`: add no login for root, and install no guest agent.
+    #[arg(long)]
+    no_login: bool,
     /// Refuse to delete the VM, until --protect=off.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
@@ -152,6 +155,7 @@ impl Edits<'_> {
         };
 
         let first_boot = &mut definition.first_boot;
+        first_boot.login &= !flags.no_login;
         first_boot.user_data = files.user_data.clone().or(first_boot.user_data.take());
         if !files.ssh_keys.is_empty() {
             first_boot.ssh_keys.clone_from(&files.ssh_keys);

@@ -24,6 +24,7 @@ enum Unset {
     UserData,
     SshKey,
     ConfigFile,
+    NoLogin,
 }
 
 /// Arguments of `blixard vm set`.
@@ -177,6 +178,7 @@ impl Unset {
             Self::UserData => definition.first_boot.user_data = None,
             Self::SshKey => definition.first_boot.ssh_keys.clear(),
             Self::ConfigFile => definition.first_boot.files.clear(),
+            Self::NoLogin => definition.first_boot.login = true,
         }
     }
 }

@@ -10,6 +10,7 @@ mod command;
 pub(in crate::cli) mod config;
 pub(super) mod login;
 pub(super) mod proxy;
+pub(in crate::cli) mod rotation;
 mod signals;
 
 use std::io::IsTerminal;
