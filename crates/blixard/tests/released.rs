@@ -1,15 +1,19 @@
 //! Compares the program with the promises of earlier releases: commands, exit codes, output, settings, metrics, and the
 //! control API.
 //!
-//! The files in `tests/released/` list the promises, each line with a subject and the promises about it. A promise that
-//! begins with `required` names what callers must give; a later release must not require more. If a test fails, restore
-//! what is missing, for example as an alias.
+//! Each release has a folder in `tests/released/` with what it has added. Each line of a file has a subject and the
+//! promises about it. A promise that begins with `required` names what callers must give; a later release must not
+//! require more. If a test fails, restore what is missing, for example as an alias.
 //!
-//! Before a release, `BLIXARD_BLESS=1 cargo test -p blixard --test released` adds the new commands, metrics and API
-//! fields to the files. Add new settings, exit codes and output by hand.
+//! To record a release, make its folder, and write its new settings, exit codes and command lines there by hand. Then
+//! run `BLIXARD_RECORD=SOURCE cargo test -p blixard --test released`. SOURCE is the absolute path of the release's
+//! source tree, with its program in `target/debug`. The tests then check that program in place of today's. They write
+//! its new commands, metrics and API fields, and the results of command lines that have none yet.
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "released/api_reader.rs"]
+mod api_reader;
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;
 #[path = "cli/test_node.rs"]
@@ -22,7 +26,8 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use test_node::{CommandResult, Node, TestEnv, command, eventually, free_address};
+use api_reader::ApiReader;
+use test_node::{CommandResult, Node, TestEnv, eventually, free_address};
 
 /// Promises about one subject, such as a command or a metric.
 type Promises = BTreeSet<String>;
@@ -30,24 +35,77 @@ type Promises = BTreeSet<String>;
 /// Prefix of promises about what callers must give.
 const REQUIRED: &str = "required ";
 
-fn path_of(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(file)
+/// Versions of the releases, oldest first. When a release is recorded, it is the last one.
+const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+
+fn path_of(release: &str, file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release).join(file)
 }
 
-/// Reads a file of promises.
-fn read(file: &str) -> Vec<(String, Promises)> {
+/// Returns the source tree of the release that is being recorded.
+fn recorded_source() -> Option<PathBuf> {
+    std::env::var_os("BLIXARD_RECORD").map(PathBuf::from)
+}
+
+/// Creates an environment with today's program, or with that of the release that is being recorded.
+fn test_env() -> TestEnv {
+    let Some(source) = recorded_source() else { return TestEnv::new() };
+    let env = TestEnv::with_program(source.join("target/debug/blixard").to_str().unwrap());
+    let version = env.run(&["--version"]).ends_with(0).stdout;
+    assert_eq!(version.split_whitespace().nth(1), RELEASES.last().copied(), "only the last of RELEASES is recorded");
+    env
+}
+
+/// Reads a file of promises from the folder of each release.
+fn read(releases: &[&str], file: &str) -> Vec<(String, Promises)> {
     let parse = |line: &str| {
         let (subject, promises) = line.split_once(": ").unwrap_or((line.trim_end_matches(':'), ""));
         let promises = promises.split("; ").filter(|promise| !promise.is_empty());
         (subject.to_owned(), promises.map(str::to_owned).collect())
     };
-    let text = std::fs::read_to_string(path_of(file)).unwrap();
-    text.lines().filter(|line| !line.starts_with('#')).map(parse).collect()
+    let texts: Vec<String> =
+        releases.iter().map(|release| std::fs::read_to_string(path_of(release, file)).unwrap()).collect();
+    texts.iter().flat_map(|text| text.lines()).filter(|line| !line.starts_with('#')).map(parse).collect()
+}
+
+/// Returns a line of a file of promises.
+fn line_of(subject: &str, promises: &Promises) -> String {
+    let promises: Vec<&str> = promises.iter().map(String::as_str).collect();
+    format!("{subject}: {}", promises.join("; ")).trim_end().to_owned() + "\n"
+}
+
+fn is_requirement(promise: &&String) -> bool {
+    promise.starts_with(REQUIRED)
+}
+
+/// Adds up the lines of several releases. A release may require less, so the last line of a subject has all its
+/// requirements.
+fn merged(lines: Vec<(String, Promises)>) -> BTreeMap<String, Promises> {
+    let mut all: BTreeMap<String, Promises> = BTreeMap::new();
+    for (subject, added) in lines {
+        let promises = all.entry(subject).or_default();
+        promises.retain(|promise| !is_requirement(&promise));
+        promises.extend(added);
+    }
+    all
+}
+
+/// Returns the lines that [`merged`] needs to get from the earlier promises to those of a new release.
+fn additions(earlier: &BTreeMap<String, Promises>, new: BTreeMap<String, Promises>) -> Vec<(String, Promises)> {
+    let added = |(subject, mut promises): (String, Promises)| {
+        if let Some(known) = earlier.get(&subject) {
+            if *known == promises {
+                return None;
+            }
+            promises.retain(|promise| is_requirement(&promise) || !known.contains(promise));
+        }
+        Some((subject, promises))
+    };
+    new.into_iter().filter_map(added).collect()
 }
 
 /// Returns the promises about a subject that do not hold today.
 fn broken(subject: &str, released: &Promises, today: &Promises) -> Vec<String> {
-    let is_requirement = |promise: &&String| promise.starts_with(REQUIRED);
     let missing = released.difference(today).filter(|promise| !is_requirement(promise));
     // A command may stop requiring a flag. Flags come first in its usage line.
     let was_required_once = |promise: &&String| {
@@ -62,30 +120,25 @@ fn broken(subject: &str, released: &Promises, today: &Promises) -> Vec<String> {
 
 #[track_caller]
 fn assert_none(file: &str, broken: &[String]) {
-    assert!(broken.is_empty(), "the program breaks promises in tests/released/{file}:\n{}", broken.join("\n"));
+    assert!(broken.is_empty(), "the program breaks promises in tests/released/*/{file}:\n{}", broken.join("\n"));
 }
 
-/// Compares a file with today's promises. With `BLIXARD_BLESS` set, adds new promises to the file.
+/// Compares a file with today's promises. Writes the file of a release that is being recorded.
 #[track_caller]
 fn check(file: &str, today: BTreeMap<String, Promises>) {
-    let mut released: BTreeMap<String, Promises> = read(file).into_iter().collect();
+    let recorded = RELEASES.split_last().filter(|_| recorded_source().is_some());
+    let released = merged(read(recorded.map_or(&RELEASES, |(_, earlier)| earlier), file));
     assert!(!released.is_empty(), "{file} is empty");
     let broken_about = |(subject, promises): (&String, &Promises)| match today.get(subject) {
         Some(now) => broken(subject, promises, now),
         None => vec![format!("{subject}: missing")],
     };
     assert_none(file, &released.iter().flat_map(broken_about).collect::<Vec<_>>());
-    if std::env::var_os("BLIXARD_BLESS").is_some() {
-        for (subject, promises) in today {
-            released.entry(subject).or_default().extend(promises);
-        }
-        let text = std::fs::read_to_string(path_of(file)).unwrap();
-        let mut lines: Vec<String> = text.lines().take_while(|line| line.starts_with('#')).map(str::to_owned).collect();
-        for (subject, promises) in released {
-            let promises: Vec<String> = promises.into_iter().collect();
-            lines.push(format!("{subject}: {}", promises.join("; ")).trim_end().to_owned());
-        }
-        std::fs::write(path_of(file), lines.join("\n") + "\n").unwrap();
+
+    if let Some((release, _)) = recorded {
+        let mut text = format!("# Additions of release {release}, recorded from it. Never remove or change any.\n");
+        text.extend(additions(&released, today).iter().map(|(subject, promises)| line_of(subject, promises)));
+        std::fs::write(path_of(release, file), text).unwrap();
     }
 }
 
@@ -100,8 +153,19 @@ fn broken_promises_are_found() {
     assert_eq!((broken("vm", &with_flag, &without).len(), broken("vm", &without, &with_flag).len()), (0, 1));
 }
 
-fn help(arguments: &[&str]) -> String {
-    CommandResult::of(command(arguments).arg("--help").output().unwrap()).ends_with(0).stdout
+#[test]
+fn a_release_adds_promises_and_replaces_requirements() {
+    let line = |subject: &str, text: &str| (subject.to_owned(), text.split("; ").map(str::to_owned).collect());
+    let first = vec![line("node", "--id <ID>; required --id <ID>"), line("vm", "--force"), line("doc", "--all")];
+    let second = merged(vec![line("node", "--id <ID>; --witness"), line("vm", "--force"), line("doc", "--all; -n")]);
+
+    let added = additions(&merged(first.clone()), second.clone());
+    assert_eq!(added, [line("doc", "-n"), line("node", "--witness")]);
+    assert_eq!(merged([first, added].concat()), second);
+}
+
+fn help(env: &TestEnv, arguments: &[&str]) -> String {
+    CommandResult::of(env.command(arguments).arg("--help").output().unwrap()).ends_with(0).stdout
 }
 
 /// Returns the entries of a section in a help text: the name in the first column, and all lines.
@@ -130,10 +194,12 @@ fn possible_values(help: &str) -> Vec<&str> {
 }
 
 /// Adds the promises about a command, as `blixard vm list`, and about all commands below it.
-fn add_commands(name: &str, found: &mut BTreeMap<String, Promises>) {
-    let help = help(&name.split(' ').skip(1).collect::<Vec<_>>());
+fn add_commands(env: &TestEnv, name: &str, found: &mut BTreeMap<String, Promises>) {
+    let help = help(env, &name.split(' ').skip(1).collect::<Vec<_>>());
     let usage = help.split_once(&format!("Usage: {name}")).and_then(|(_, usage)| usage.lines().next()).unwrap();
-    let required: Vec<&str> = usage.split_whitespace().filter(|word| !word.starts_with('[')).collect();
+    // An optional part may have two words, as `[-- <COMMAND>...]`.
+    let is_optional = |word: &&str| word.starts_with('[') || word.ends_with(']');
+    let required: Vec<&str> = usage.split_whitespace().filter(|word| !is_optional(word)).collect();
     let promises = found.entry(name.to_owned()).or_default();
     if !required.is_empty() {
         promises.insert(format!("{REQUIRED}{}", required.join(" ")));
@@ -146,7 +212,7 @@ fn add_commands(name: &str, found: &mut BTreeMap<String, Promises>) {
     }
     for (verb, text) in entries(&help, "Commands").into_iter().filter(|(verb, _)| *verb != "help") {
         let inner = format!("{name} {verb}");
-        add_commands(&inner, found);
+        add_commands(env, &inner, found);
         // The help shows `[alias: ls]` or `[aliases: ls, l]`, possibly on two lines.
         let text = text.replace('\n', " ");
         let aliases = text.split_once("[alias").and_then(|(_, rest)| rest.split(']').next()?.split_once(": "));
@@ -158,16 +224,16 @@ fn add_commands(name: &str, found: &mut BTreeMap<String, Promises>) {
 #[test]
 fn commands_and_flags_still_exist() {
     let mut today = BTreeMap::new();
-    add_commands("blixard", &mut today);
+    add_commands(&test_env(), "blixard", &mut today);
     check("commands.txt", today);
 }
 
 #[test]
 fn exit_codes_still_exist() {
-    let help = help(&[]);
+    let help = help(&test_env(), &[]);
     let lines = help.split_once("Exit codes:\n").unwrap().1.lines();
     let today: BTreeSet<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();
-    let released = read("exit-codes.txt");
+    let released = read(&RELEASES, "exit-codes.txt");
     let gone = released.iter().filter(|(code, _)| !today.contains(code.as_str()));
     assert_none("exit-codes.txt", &gone.map(|(code, _)| format!("{code}: missing")).collect::<Vec<_>>());
 }
@@ -201,10 +267,10 @@ fn join(env: &TestEnv, id: &str, cluster: &Node) -> Node {
     Node { child, address, registry: PathBuf::new() }
 }
 
-/// Runs the command lines of `output.txt` in their order. They may begin with variables.
+/// Runs the command lines of `output.txt` in their order, release after release. They may begin with variables.
 #[test]
 fn command_lines_have_the_same_results() {
-    let env = TestEnv::new();
+    let env = test_env();
     env.disk("disk.raw", 0);
     env.disk("big.raw", 1);
     let (first, other) = (env.node(), env.node_in("other"));
@@ -221,10 +287,10 @@ fn command_lines_have_the_same_results() {
 
     let mut results = Vec::new();
     let mut answer = Value::Null;
-    for (line, promises) in read("output.txt") {
+    for (line, promises) in read(&RELEASES, "output.txt") {
         let fill = |word: &str| {
-            if let Some((_, address)) = addresses.iter().find(|(name, _)| *name == word) {
-                return (*address).clone();
+            if let Some((name, address)) = addresses.iter().find(|(name, _)| word.contains(name)) {
+                return word.replace(name, address);
             }
             // `{/share/id}` is a field of the last answer.
             match word.strip_prefix('{').and_then(|word| word.strip_suffix('}')) {
@@ -244,9 +310,13 @@ fn command_lines_have_the_same_results() {
         let ran = CommandResult::of(command.output().unwrap());
 
         let mut today = Promises::from([format!("exit {}", ran.code)]);
-        if let Ok(json) = serde_json::from_str::<Value>(&ran.stdout) {
+        // A command prints one value for each VM that it names.
+        for json in serde_json::Deserializer::from_str(&ran.stdout).into_iter::<Value>().map_while(Result::ok) {
             add_fields("", &json, &mut today);
             answer = json;
+        }
+        if promises.is_empty() {
+            record_result(&line, &today);
         }
         let broken = broken(&line, &promises, &today);
         if !broken.is_empty() {
@@ -257,120 +327,26 @@ fn command_lines_have_the_same_results() {
     assert_none("output.txt", &results);
 }
 
-/// Reads the promises of an API document. The subject of a field is the path to it, as `GET /v1/vms answer 200[]`.
-struct ApiReader<'a> {
-    schemas: &'a Value,
-    /// True for answers, false for requests.
-    is_answer: bool,
-    found: BTreeMap<String, Promises>,
-}
-
-/// Returns the items of a list, or the value itself.
-fn items(value: &Value) -> &[Value] {
-    match value {
-        Value::Null => &[],
-        Value::Array(items) => items,
-        value => std::slice::from_ref(value),
-    }
-}
-
-impl<'a> ApiReader<'a> {
-    fn read(document: &'a Value) -> BTreeMap<String, Promises> {
-        let mut reader =
-            ApiReader { schemas: &document["components"]["schemas"], is_answer: false, found: BTreeMap::new() };
-        for (path, methods) in document["paths"].as_object().unwrap() {
-            for (method, operation) in methods.as_object().unwrap() {
-                reader.add_route(&format!("{} {path}", method.to_uppercase()), operation);
-            }
-        }
-        reader.found
-    }
-
-    fn add(&mut self, subject: &str, promise: String) {
-        self.found.entry(subject.to_owned()).or_default().insert(promise);
-    }
-
-    fn add_route(&mut self, route: &str, operation: &'a Value) {
-        self.is_answer = false;
-        for parameter in items(&operation["parameters"]) {
-            let name = format!("{} {}", parameter["in"].as_str().unwrap(), parameter["name"].as_str().unwrap());
-            self.add_value(route, &name, &parameter["schema"], true);
-            if parameter["required"] == true {
-                self.add(route, format!("{REQUIRED}{name}"));
-            }
-        }
-        if let Some(body) = operation.get("requestBody") {
-            self.add_body(route, "request", body);
-            if body["required"] == true {
-                self.add(route, format!("{REQUIRED}request"));
-            }
-        }
-        self.is_answer = true;
-        for (status, answer) in operation["responses"].as_object().unwrap() {
-            // Errors have the same form on every route.
-            let subject = if status.as_str() < "400" { route } else { "every route" };
-            self.add_body(subject, &format!("answer {status}"), answer);
-        }
-    }
-
-    fn add_body(&mut self, subject: &str, name: &str, body: &'a Value) {
-        self.add(subject, name.to_owned());
-        for (media_type, content) in body["content"].as_object().into_iter().flatten() {
-            self.add(subject, format!("{name} {media_type}"));
-            self.add_value(subject, name, &content["schema"], true);
-        }
-    }
-
-    /// Adds the types and constants of a value, and the fields inside it. `is_only_form` is false for one of several
-    /// forms: callers may choose another, so its fields are not required.
-    fn add_value(&mut self, subject: &str, name: &str, schema: &'a Value, is_only_form: bool) {
-        let schemas = self.schemas;
-        let reference = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
-        let schema = reference.map_or(schema, |name| &schemas[name]);
-        for kind in items(&schema["type"]) {
-            self.add(subject, format!("{name} {}", kind.as_str().unwrap()));
-        }
-        for constant in items(&schema["enum"]).iter().chain(items(&schema["const"])) {
-            self.add(subject, format!("{name} {constant}"));
-        }
-        let inner = format!("{subject} {name}");
-        for (field, field_schema) in schema["properties"].as_object().into_iter().flatten() {
-            self.add_value(&inner, field, field_schema, true);
-            let is_required =
-                is_only_form && items(&schema["required"]).iter().any(|name| name.as_str() == Some(field.as_str()));
-            let promises = self.found.entry(inner.clone()).or_default();
-            // An answer that could be null may stop being so.
-            let is_nullable = self.is_answer && promises.remove(&format!("{field} null"));
-            if is_required && !self.is_answer {
-                promises.insert(format!("{REQUIRED}{field}"));
-            } else if is_required && !is_nullable {
-                promises.insert(format!("always {field}"));
-            }
-        }
-        if let Some(item) = schema.get("items") {
-            self.add_value(subject, &format!("{name}[]"), item, true);
-        }
-        if let Some(value) = schema.get("additionalProperties").filter(|value| value.is_object()) {
-            self.add_value(&inner, "*", value, true);
-        }
-        let forms: Vec<&Value> = items(&schema["oneOf"]).iter().chain(items(&schema["anyOf"])).collect();
-        let is_only_form = is_only_form && forms.iter().filter(|form| form["type"] != "null").count() == 1;
-        for form in forms {
-            self.add_value(subject, name, form, is_only_form);
-        }
-    }
+/// Writes the result of a command line that has none yet.
+fn record_result(line: &str, result: &Promises) {
+    assert!(recorded_source().is_some(), "output.txt has no result for `{line}`");
+    let path = path_of(RELEASES[RELEASES.len() - 1], "output.txt");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let filled = text.replacen(&format!("\n{line}:\n"), &format!("\n{}", line_of(line, result)), 1);
+    std::fs::write(path, filled).unwrap();
 }
 
 #[test]
 fn api_routes_and_fields_still_exist() {
-    let printed = CommandResult::of(command(&["api", "openapi"]).output().unwrap()).ends_with(0);
+    let printed = test_env().run(&["api", "openapi"]).ends_with(0);
     check("api.txt", ApiReader::read(&printed.json()));
 }
 
 /// Compares the table in `docs/metrics.md`. Another test compares this table with the metrics of a cluster.
 #[test]
 fn metrics_still_exist() {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/metrics.md")).unwrap();
+    let source = recorded_source().unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
+    let page = std::fs::read_to_string(source.join("docs/metrics.md")).unwrap();
     let row = |line: &str| {
         let cells: Vec<&str> = line.strip_prefix("| `")?.split(" | ").collect();
         let [name, kind, labels, _meaning] = cells[..] else { return None };
@@ -383,7 +359,7 @@ fn metrics_still_exist() {
 
 #[test]
 fn settings_keep_their_names_and_defaults() {
-    let env = TestEnv::new();
+    let env = test_env();
     // Returns the value and the origin of each setting.
     let show = |arguments: &[&str], variables: &[(String, &str)]| -> BTreeMap<String, (String, String)> {
         let mut command = env.command(&["config", "show", "-o", "json"]);
@@ -395,7 +371,7 @@ fn settings_keep_their_names_and_defaults() {
     };
 
     // Each line has the default, or an example for a setting without a default.
-    let released = read("settings.txt");
+    let released = read(&RELEASES, "settings.txt");
     let settings: Vec<(&str, &str, &str)> = released
         .iter()
         .map(|(key, promises)| {

@@ -79,11 +79,17 @@ impl CommandResult {
 /// Environment of one test: a folder for its files, which also has the state of its user.
 pub(crate) struct TestEnv {
     dir: TempDir,
+    program: String,
 }
 
 impl TestEnv {
     pub(crate) fn new() -> Self {
-        Self { dir: tempfile::tempdir().unwrap() }
+        Self::with_program(PROGRAM)
+    }
+
+    /// Creates an environment whose commands and nodes are those of another build of the program.
+    pub(crate) fn with_program(program: &str) -> Self {
+        Self { dir: tempfile::tempdir().unwrap(), program: program.to_owned() }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -97,7 +103,7 @@ impl TestEnv {
     }
 
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        self.command_of(PROGRAM, arguments)
+        self.command_of(&self.program, arguments)
     }
 
     /// Creates a command of another build of the program.
