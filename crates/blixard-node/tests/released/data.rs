@@ -1,4 +1,4 @@
-//! Opens a data directory that release 0.1.0 left when it was killed. `data/record.sh` has recorded it.
+//! Opens the data directory that each release left when it was killed. `data/record.sh` has recorded them.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,16 +7,18 @@ use std::sync::Arc;
 use anyhow::Result;
 use blixard_consensus::{Raft, RaftConfig, testing};
 use blixard_core::{BlobHash, NodeId};
+use blixard_node::Node;
+use blixard_node::api::{Client, LogSearch};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::start_node;
 
-fn unpack() -> Result<TempDir> {
+fn unpack(release: &str) -> Result<TempDir> {
     let dir = tempfile::tempdir()?;
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/data/0.1.0.tar.gz");
-    assert!(Command::new("tar").args(["-xzf", archive]).current_dir(&dir).status()?.success());
+    let archive = format!("{}/tests/released/data/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    assert!(Command::new("tar").args(["-xzf", &archive]).current_dir(&dir).status()?.success());
     Ok(dir)
 }
 
@@ -48,7 +50,12 @@ fn has_all_of(today: &Value, released: &Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
-    let dir = unpack()?;
+    check_digest("0.1.0").await?;
+    check_digest("0.2.0").await
+}
+
+async fn check_digest(release: &str) -> Result<()> {
+    let dir = unpack(release)?;
     let (files, status) = (dir.path().join("node/raft"), listed(dir.path(), "cluster status")?);
     blixard_consensus::prepare(&files, true)?;
     let config = RaftConfig::default();
@@ -56,18 +63,53 @@ async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
     raft.barrier().await?;
     let snapshot = raft.view().snapshot;
     assert!(snapshot > 0 && Some(snapshot) < status["applied"].as_u64(), "the state must come from both files");
-    assert_eq!(json!(BlobHash(raft.read(|state| state.digest()))), status["state_digest"]);
+    assert_eq!(json!(BlobHash(raft.read(|state| state.digest()))), status["state_digest"], "{release}");
     raft.shutdown().await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_has_everything_that_the_release_stored() -> Result<()> {
-    let dir = unpack()?;
+async fn a_node_has_everything_that_release_0_1_0_stored() -> Result<()> {
+    let dir = unpack("0.1.0")?;
+    let (node, client) = open_and_compare(&dir, 1).await?;
+    client.close().await;
+    node.shutdown().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_has_everything_that_release_0_2_0_stored() -> Result<()> {
+    let dir = unpack("0.2.0")?;
+    // Since release 0.3.0, each VM that boots from a disk has a screen. Its definition keeps what the user has chosen.
+    let list = dir.path().join("listed/vm list");
+    std::fs::write(&list, std::fs::read_to_string(&list)?.replace(r#""screen": false"#, r#""screen": true"#))?;
+    let (node, client) = open_and_compare(&dir, 2).await?;
+    assert!(has_all_of(&json!(client.recipients().await?), &listed(dir.path(), "notify list")?));
+
+    let shop = client.definition(&"shop".parse()?).await?.definition;
+    let desktop = client.definition(&"desktop".parse()?).await?.definition;
+    assert_eq!((shop.screen, desktop.screen), (false, true));
+    // The release listed neither the login nor the user data.
+    assert_eq!((shop.first_boot.login, desktop.first_boot.login), (true, false));
+    assert_eq!(shop.first_boot.user_data.as_deref(), Some("#cloud-config\n"));
+
+    // Only the release has run the VM that it deleted.
+    let lines = client.node_log(NodeId(1), &LogSearch::default()).await?.lines;
+    assert!(lines.iter().any(|line| line.fields.get("name").is_some_and(|name| name == "deleted")), "{lines:?}");
+    assert!(lines.iter().any(|line| line.guest.as_ref().is_some_and(|vm| vm.as_str() == "deleted")), "{lines:?}");
+
+    client.close().await;
+    node.shutdown().await;
+    Ok(())
+}
+
+/// Starts a node in the directory of a release with this feature level. Waits until the level has risen, and compares
+/// the content that all releases have.
+async fn open_and_compare(dir: &TempDir, level: u8) -> Result<(Node, Client)> {
     extend_share(dir.path())?;
-    let (node, client) = start_node(dir.path(), 1).await?;
+    let (node, client) = start_node(dir.path(), level.into()).await?;
     let risen = async {
-        while client.feature_level(false).await?.level == 1 {
+        while client.feature_level(false).await?.level <= level {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         anyhow::Ok(())
@@ -92,7 +134,5 @@ async fn a_node_has_everything_that_the_release_stored() -> Result<()> {
     assert_eq!(client.value(&config, &"app.conf".parse()?).await?, "level = 3\n");
     let disk: Vec<_> = client.export_image(&"disk".parse()?, "disk").await?.try_collect().await?;
     assert!(disk.concat() == std::fs::read(dir.path().join("disk.raw"))?);
-    client.close().await;
-    node.shutdown().await;
-    Ok(())
+    Ok((node, client))
 }

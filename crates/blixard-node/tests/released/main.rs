@@ -1,8 +1,8 @@
 //! A program written for release 0.1.0 of `blixard_node`. It must compile and run with every later release.
 //!
 //! It uses all public items of that release, and those of `blixard_core` that they need, with their paths, fields,
-//! variants, signatures and traits. Add lines for new releases, but never change or remove one. When an item moves or
-//! gets a new name, re-export it under the old path.
+//! variants, signatures and traits. Add a module for each new release, as `second_release` for 0.2.0, but never
+//! change or remove a line. When an item moves or gets a new name, re-export it under the old path.
 
 #![allow(deprecated, reason = "released items must work after they are deprecated")]
 #![allow(dead_code, reason = "it is enough that most functions compile")]
@@ -79,6 +79,7 @@ mod client;
 mod data;
 mod node;
 mod renamed;
+mod second_release;
 mod shares;
 mod transport;
 mod values;

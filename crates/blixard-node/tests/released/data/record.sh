@@ -1,5 +1,6 @@
 #!/bin/sh
 # Records a data directory of a release for `data.rs`: record.sh /absolute/path/to/blixard
+# Each release extends this script by what it stores anew, so an earlier archive needs the script of its own commit.
 # The archive also has the release's own listings of the content. Its keys belong to no other cluster.
 set -eu
 program=$1
@@ -35,15 +36,23 @@ for name in running stopped deleted; do
 done
 "$program" vm stop stopped
 "$program" vm delete deleted
+# Feature level 2. No node is ever lost here, so the recipient gets no request.
+echo '#cloud-config' >user-data
+"$program" vm create desktop --cdrom disk --disk 8M --memory 64M --firmware uefi --screen --no-login --no-start
+"$program" vm create web --image disk --memory 64M --label team=shop --description Shop --user-data user-data
+"$program" vm set web --memory 96M --label tier=front
+"$program" vm rename web shop
+"$program" notify add webhook http://127.0.0.1:17002/hook --on node-lost --name chat
 # The state also keeps rejections.
 "$program" image delete disk && exit 1
 
 mkdir listed
-for listing in 'vm list' 'image list' 'cluster token list' 'cluster clients' 'cluster log' 'doc ls config' \
-    'doc share config --list' 'catalog list' 'share --list' 'transfer limit' 'cluster status'; do
+for listing in 'vm list' 'image list' 'cluster token list' 'cluster clients' 'doc ls config' \
+    'doc share config --list' 'catalog list' 'share --list' 'transfer limit' 'notify list' 'cluster status'; do
     # shellcheck disable=SC2086
     "$program" $listing -o json >"listed/$listing"
 done
+"$program" cluster log -n 100 -o json >'listed/cluster log'
 kill -9 $node
 wait $node || true
 tar --create --gzip --sparse --owner=0 --group=0 --numeric-owner --file "$archive" node user/client.key listed disk.raw
