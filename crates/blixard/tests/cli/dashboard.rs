@@ -35,6 +35,15 @@ fn session(dashboard: &Dashboard) -> Session {
     }
 }
 
+/// Logs in to a dashboard. Returns a function that sends a request with a JSON body as its pages do.
+pub(crate) fn page_requests(dashboard: &Dashboard) -> impl Fn(&str, &str) -> BrowserResponse {
+    let Session { host, origin, cookie, csrf } = session(dashboard);
+    let token = format!("x-blixard-csrf: {csrf}");
+    move |line, body| {
+        request(dashboard.address(), line, &[&host, &origin, &cookie, &token, "Content-Type: application/json"], body)
+    }
+}
+
 #[test]
 fn a_link_logs_in_once_and_reaches_the_browser_in_a_private_file() {
     let env = TestEnv::new();

@@ -7,6 +7,7 @@ mod archives;
 mod console;
 mod contexts;
 mod dashboard;
+mod definitions;
 mod disk_formats;
 mod documents;
 mod downloads;
