@@ -130,6 +130,12 @@ const STAGES: &[&[Step]] = &[
         depth: Depth::Deep,
     }],
     &[Step {
+        name: "ansible",
+        run: |_, _| scenarios::ansible(),
+        advice: "run `cargo xtask ansible`; it shows the output of Ansible, and the last lines of each guest",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "fuzzing",
         run: |_, _| fuzz::run(&fuzz::Request { target: None, seconds: fuzz::GATE_SECONDS, input: None }),
         advice: "run `cargo xtask fuzz TARGET --input FILE` with an input that is named above",

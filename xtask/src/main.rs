@@ -79,12 +79,14 @@ enum Task {
     Schema,
     /// Write docs/grafana-dashboard.json from the list of metrics.
     Grafana,
-    /// Build release 0.1.0 from the git history, and upgrade a cluster of it to this version under load.
+    /// Build each earlier release from the git history, and upgrade a cluster of it to this version under load.
     Upgrade,
     /// Build a Debian cloud image from packages, and boot it, the Debian installer, GRUB, iPXE and Memtest86+. Needs root.
     Boot,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
     Access,
+    /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
+    Ansible,
     /// Run the commands of docs/tutorial.md on three hosts and a laptop, made of namespaces. Needs root and Debian.
     Tutorial {
         /// Package this build of blixard. Without it, a development build is made.
@@ -103,7 +105,7 @@ enum Task {
     /// missing tools.
     Ci {
         /// Also search for rare failures: hundreds of simulated clusters, all planted bugs, libFuzzer, schemathesis,
-        /// the package, the tutorial, an upgrade from release 0.1.0, a Debian guest, and long series of kills.
+        /// the package, the tutorial, an upgrade from each release, a Debian guest, Ansible, and long series of kills.
         #[arg(long)]
         deep: bool,
     },
@@ -129,6 +131,7 @@ fn main() -> ExitCode {
         Task::Grafana => grafana::run(),
         Task::Boot => scenarios::boot(),
         Task::Access => scenarios::access(),
+        Task::Ansible => scenarios::ansible(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),

@@ -76,6 +76,8 @@ pub enum Tool {
     Chromium,
     /// `chromedriver`: lets tests control Chromium.
     Chromedriver,
+    /// `ansible`: reads the inventory and reaches guests.
+    Ansible,
 }
 
 /// Tools for the task `guest`.
@@ -118,11 +120,13 @@ pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk,
 /// Tools for the tasks `boot` and `access`.
 pub const SCENARIOS: &[Tool] =
     &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
+/// Tools for the task `ansible`.
+pub const ANSIBLE: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Ansible];
 /// Tools for the task `tutorial`.
 pub const TUTORIAL: &[Tool] =
     &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Nft, Tool::Gzip, Tool::Dpkg, Tool::Binutils];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, TUTORIAL];
+pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, ANSIBLE, TUTORIAL];
 
 impl Tool {
     /// Returns the program's name on the PATH.
@@ -160,6 +164,7 @@ impl Tool {
             Self::Openssl => "openssl",
             Self::Chromium => "chromium",
             Self::Chromedriver => "chromedriver",
+            Self::Ansible => "ansible",
         }
     }
 
@@ -244,6 +249,7 @@ impl Tool {
             (Self::Chromedriver, Debian) => "chromium-driver",
             (Self::Chromedriver, Ubuntu | Alpine) => "chromium-chromedriver",
             (Self::Chromedriver, Fedora) => "chromedriver",
+            (Self::Ansible, _) => "ansible-core",
         })
     }
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask boot` and `cargo xtask access`: use guests that others have built, as a new user would.
+//! `cargo xtask boot`, `access` and `ansible`: use guests and tools that others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
-//! `prelude.sh` starts local servers under the names of Debian's.
+//! `prelude.sh` prepares each scenario, and `servers.sh` starts local servers under the names of Debian's.
 //!
 //! [`tutorial`] needs several hosts, and takes its commands from the page that it tests.
 
@@ -12,27 +12,47 @@ use crate::cluster::{self, Profile};
 use crate::guest::{self, cloud};
 use crate::setup;
 use anyhow::{Context, Result, ensure};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
 const PRELUDE: &str = include_str!("prelude.sh");
+const SERVERS: &str = include_str!("servers.sh");
 
 /// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages.
 pub fn boot() -> Result<()> {
-    run("packages", include_str!("packages.sh"))?;
-    run("debian", include_str!("debian.sh"))
+    run_with_debian("packages", include_str!("packages.sh"))?;
+    run_with_debian("debian", include_str!("debian.sh"))
 }
 
 /// Tests shells, copies and the guest agent with a Debian guest, through a node that does not run it.
 pub fn access() -> Result<()> {
-    run("access", include_str!("access.sh"))
+    run_with_debian("access", include_str!("access.sh"))
 }
 
-fn run(name: &str, script: &str) -> Result<()> {
+/// Reaches two tiny guests with Ansible, through the output of `blixard inventory`.
+pub fn ansible() -> Result<()> {
+    prepare(setup::ANSIBLE)?;
+    guest::run(false, false)?;
+    let files = [("KERNEL", guest::KERNEL), ("INITRD", guest::LOGIN_INITRD)];
+    run("ansible", include_str!("ansible.sh"), &files.map(|(variable, file)| (variable, guest::folder().join(file))))
+}
+
+fn prepare(tools: &[setup::Tool]) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this task makes namespaces, which needs root");
-    setup::install_missing(setup::SCENARIOS)?;
-    let (program, image) = (cluster::blixard(Profile::Dev)?, cloud::image(cloud::RELEASE, &[])?);
-    let packages = guest::bootable_packages()?;
+    setup::install_missing(tools)
+}
+
+/// Runs a scenario that has Debian's image and servers.
+fn run_with_debian(name: &str, script: &str) -> Result<()> {
+    prepare(setup::SCENARIOS)?;
+    let (image, packages) = (cloud::image(cloud::RELEASE, &[])?, guest::bootable_packages()?);
+    run(name, &[SERVERS, script].concat(), &[("IMAGE", image.disk), ("MIRROR", image.mirror), ("PACKAGES", packages)])
+}
+
+/// Runs a scenario, which gets the paths as variables.
+fn run(name: &str, script: &str, paths: &[(&str, PathBuf)]) -> Result<()> {
+    let program = cluster::blixard(Profile::Dev)?;
     let folder = tempfile::Builder::new().prefix("blixard-").tempdir().context("make a temporary folder")?;
 
     let started = Instant::now();
@@ -40,7 +60,7 @@ fn run(name: &str, script: &str) -> Result<()> {
     shell.args(["--net", "--mount", "--pid", "--mount-proc", "--kill-child", "sh", "-euc"]);
     shell.args([&[PRELUDE, script].concat(), name]).current_dir(folder.path());
     shell.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("PROGRAM", program);
-    shell.env("IMAGE", image.disk).env("MIRROR", image.mirror).env("PACKAGES", packages);
+    shell.envs(paths.iter().cloned());
     ensure!(shell.status().context("start unshare")?.success(), "a check of the scenario `{name}` failed");
     println!("{name}: passed in {} s", started.elapsed().as_secs());
     Ok(())
