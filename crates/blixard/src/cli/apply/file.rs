@@ -22,6 +22,14 @@ use crate::failure::Failure;
 const FILE_BYTES_MAX: usize = 32 << 20;
 /// Most values in a file, and most that its aliases may add.
 const VALUES_MAX: usize = 4_000_000;
+/// Values that aliases may add to any file, and for each of its bytes. A short entry may repeat a long definition, but a
+/// few lines whose aliases nest must not keep the parser busy.
+const ALIAS_VALUES_MIN: usize = 20_000;
+const ALIAS_VALUES_PER_BYTE: usize = 32;
+/// Longest reason in an error. The parser quotes unknown keys, which may have any length.
+const REASON_CHARS_MAX: usize = 400;
+/// Characters that look like spaces, and that YAML reads as text.
+const NO_BREAK_SPACES: [char; 2] = ['\u{a0}', '\u{202f}'];
 /// Spaces in place of a tab at the start of a line. They are as wide as the `- ` of a list.
 const TAB: &str = "  ";
 
@@ -97,7 +105,7 @@ impl Source {
     }
 
     fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
-        let (text, tabs) = without_indenting_tabs(text);
+        let (text, tabs) = normalized(text);
         let (name, folder) = (name.to_owned(), PathBuf::from("."));
         let mut source = Self { name, folder, project: None, images: Vec::new(), vms: Vec::new(), tabs };
         if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#') || line == "---") {
@@ -105,7 +113,7 @@ impl Source {
         }
 
         let content: Content<Spanned<ImageEntry>, Spanned<VmDefinition>> =
-            decode(&text).map_err(|error| source.syntax_error(&error))?;
+            decode(&text).map_err(|error| source.syntax_error(&error, &text))?;
         (source.project, source.images, source.vms) =
             (content.project, content.images.unwrap_or_default(), content.vms);
 
@@ -122,13 +130,18 @@ impl Source {
         format!("{}:{}:{column}", self.name, at.line())
     }
 
-    fn syntax_error(&self, error: &serde_saphyr::Error) -> Failure {
+    fn syntax_error(&self, error: &serde_saphyr::Error, text: &str) -> Failure {
         use serde_saphyr::MessageFormatter;
 
         let error = error.without_snippet();
         let place = error.location().map_or_else(|| self.name.clone(), |at| self.position(at));
-        let reason = output::clean(&serde_saphyr::UserMessageFormatter.format_message(error));
-        Failure::usage(format!("{place}: {reason}")).next_step("correct the file; nothing was changed")
+        let reason = serde_saphyr::UserMessageFormatter.format_message(error);
+        let reason = output::clean(&plain_reason(&reason));
+
+        let line = error.location().and_then(|at| text.lines().nth((at.line() as usize).checked_sub(1)?));
+        let advice = line.and_then(advice_for).map(str::to_owned).or_else(|| advice_on_indentation(text));
+        let advice = advice.as_deref().unwrap_or("correct the file");
+        Failure::usage(format!("{place}: {reason}")).next_step(format!("{advice}; nothing was changed"))
     }
 
     fn check_unique<'a>(&self, what: &str, names: impl Iterator<Item = (&'a str, Location)>) -> anyhow::Result<()> {
@@ -143,7 +156,43 @@ impl Source {
     }
 }
 
+/// Returns the parser's reason without the names of Rust's types, and at a readable length.
+fn plain_reason(reason: &str) -> String {
+    match reason {
+        "invalid u8" | "invalid u16" | "invalid u32" | "invalid u64" => {
+            "expected a whole number, without sign, point or unit".to_owned()
+        }
+        "expected mapping start" => "expected entries of the form `key: value`".to_owned(),
+        _ => match reason.char_indices().nth(REASON_CHARS_MAX) {
+            Some((end, _)) => format!("{}...", &reason[..end]),
+            None => reason.to_owned(),
+        },
+    }
+}
+
+/// Returns advice for a refused line whose mistake is hard to see, as in text that was copied from a web page.
+fn advice_for(line: &str) -> Option<&'static str> {
+    if line.contains(NO_BREAK_SPACES) {
+        Some("replace the no-break spaces of this line with plain spaces")
+    } else if line.contains(['\u{2018}', '\u{201c}', '\u{201d}']) {
+        Some("replace the curly quotes of this line with plain quotes")
+    } else if line.starts_with("```") {
+        Some("remove the lines with ```, which belong to Markdown")
+    } else if line.trim_start().starts_with("//") {
+        Some("begin comments with `#`")
+    } else {
+        None
+    }
+}
+
+/// Returns advice if no-break spaces indent a line. Such a line ends the entry before it, so the error is reported there.
+fn advice_on_indentation(text: &str) -> Option<String> {
+    let index = text.lines().position(|line| line.trim_start_matches(' ').starts_with(NO_BREAK_SPACES))?;
+    Some(format!("replace the no-break spaces that indent line {} with plain spaces", index + 1))
+}
+
 fn decode<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_saphyr::Error> {
+    let alias_values_max = (ALIAS_VALUES_MIN + ALIAS_VALUES_PER_BYTE * text.len()).min(VALUES_MAX);
     let options = serde_saphyr::options! {
         with_snippet: false,
         budget: serde_saphyr::budget! {
@@ -154,7 +203,7 @@ fn decode<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_saphyr:
             // Many VMs may share one anchor.
             enforce_alias_anchor_ratio: false,
         },
-        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: VALUES_MAX },
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: alias_values_max },
     };
     serde_saphyr::from_str_with_options(text, options)
 }
@@ -171,8 +220,10 @@ fn read_text(content: impl Read, name: &str) -> anyhow::Result<String> {
     Ok(decode_text(&bytes).ok_or_else(not_text)?)
 }
 
-/// Replaces the tabs with which lines begin, which YAML forbids. Returns the number for each line, too.
-fn without_indenting_tabs(text: &str) -> (String, Vec<usize>) {
+/// Ends each line with `\n`, and replaces the tabs with which lines begin, which YAML forbids. Returns the number of
+/// tabs for each line, too.
+fn normalized(text: &str) -> (String, Vec<usize>) {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let (mut spaced, mut counts) = (String::with_capacity(text.len()), Vec::new());
     for line in text.split_inclusive('\n') {
         let rest = line.trim_start_matches('\t');
@@ -192,8 +243,7 @@ fn project_of(path: &Path) -> String {
 
 /// Returns the YAML of a file, and checks that `apply` reads the same from it.
 pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
-    let reads_back =
-        |text: &String| decode::<Plain>(&without_indenting_tabs(text).0).is_ok_and(|read| read == *content);
+    let reads_back = |text: &String| decode::<Plain>(&normalized(text).0).is_ok_and(|read| read == *content);
     let readable = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
     if let Some(text) = serde_saphyr::to_string_with_options(content, readable).ok().filter(reads_back) {
         return Ok(text);
@@ -229,6 +279,7 @@ mod tests {
         assert_eq!((expected[0].memory.0, expected[0].labels["v"].as_str()), (2048, "1.10"));
         for other in [
             plain.replace('\n', "\r\n"),
+            format!("# VMs\n{plain}").replace("    ", "\t\t").replace('\n', "\r"),
             plain.replace("    ", "\t\t").replace("\n  -", "\n\t-"),
             plain.replace("2G", "2048 MiB").replace("uefi", "UEFI").replace("'1.10'", "1.10"),
             plain.replace("'22:22/tcp'", "22:22"),
@@ -250,7 +301,9 @@ mod tests {
             ("  memory: 2048\n", "c.yaml:5:11: \"2048\" is not a size: expected a number with a unit"),
             ("\tmemory: lots\n", "c.yaml:5:10: \"lots\" is not a size"),
             ("  Memory: 2G\n", "c.yaml:5:3: unknown field `Memory`"),
-            ("  vcpus: many\n", "c.yaml:5:10: "),
+            ("  vcpus: many\n", "c.yaml:5:10: expected a whole number"),
+            ("  vcpus: 2.0\n", "c.yaml:5:10: expected a whole number"),
+            ("- db\n", "c.yaml:5:3: expected entries of the form `key: value`"),
             ("  name: db\n", "c.yaml:5:3: duplicate"),
             (
                 "  network_cards:\n  - publish:\n    - 80:80\n    - http\n",
@@ -268,6 +321,20 @@ mod tests {
         // A failed `blixard export > FILE` leaves such a file, with which `--prune` would delete all.
         for empty in ["", "# VMs\n---\n", "project: shop\n", "vms:\n"] {
             assert!(Source::parse("c.yaml", empty).is_err(), "{empty:?}");
+        }
+    }
+
+    #[test]
+    fn mistakes_that_are_hard_to_see_get_advice() {
+        for (text, advice) in [
+            ("project:\u{a0}shop\nvms: []\n", "no-break spaces"),
+            ("vms:\n- name: web\n\u{a0}\u{a0}image: tiny\n", "no-break spaces that indent line 3"),
+            ("vms:\n- {name: \u{201c}web\u{201d}, image: tiny}\n", "curly quotes"),
+            ("```yaml\nvms: []\n```\n", "Markdown"),
+            ("// VMs\n{\"vms\": []}\n", "comments with `#`"),
+        ] {
+            let error = Source::parse("c.yaml", text).unwrap_err();
+            assert!(crate::failure::next_step_of(&error).unwrap().contains(advice), "{text:?}: {error}");
         }
     }
 
@@ -302,5 +369,34 @@ mod tests {
             (0..3000).map(|n| format!("- {{name: v{n}, image: i, first_boot: {{ssh_keys: *keys}}}}\n")).collect();
         let text = format!("vms:\n- {{name: a, image: i, first_boot: {{ssh_keys: &keys {keys}}}}}\n{vms}");
         assert!(Source::parse("c.yaml", &text).is_err());
+    }
+
+    #[test]
+    fn many_vms_may_share_a_long_definition() {
+        let labels: String = (0..60).map(|n| format!("k{n}: v, ")).collect();
+        let others: String = (0..300).map(|n| format!("- {{<<: *a, name: v{n}}}\n")).collect();
+        assert_eq!(vms(&format!("vms:\n- &a {{name: a, image: i, labels: {{{labels}}}}}\n{others}")).len(), 301);
+    }
+
+    #[test]
+    fn oversized_content_is_refused_with_its_position_and_a_short_reason() {
+        // Each entry merges the one before it nine times, so the last one has more than 100,000 values.
+        let entry = |n: usize| format!("- &a{n} {{<<: [{}], name: v{n}}}\n", format!("*a{},", n - 1).repeat(9));
+        let nested_aliases = format!("vms:\n- &a0 {{name: a, image: i}}\n{}", (1..=5).map(entry).collect::<String>());
+        for (text, position) in [
+            (nested_aliases, "c.yaml:"),
+            ("vms: &a [*a]\n".to_owned(), "c.yaml:1:10: "),
+            (format!("vms:\n- {}", "{<<: ".repeat(10_000)), "c.yaml:2:"),
+            (format!("vms:\n- {}x\n", "? ".repeat(10_000)), "c.yaml:2:"),
+            (format!("vms: {}", "[".repeat(10_000)), "c.yaml:1:"),
+            (format!("vms:\n- ? {}\n  : 1\n", "x".repeat(10_000)), "c.yaml:2:5: unknown field"),
+        ] {
+            let error = Source::parse("c.yaml", &text).map(drop).unwrap_err().to_string();
+            let has_line = error["c.yaml:".len()..].starts_with(|c: char| c.is_ascii_digit());
+            assert!(error.starts_with(position) && has_line && error.len() < 2 * REASON_CHARS_MAX, "{error}");
+        }
+
+        let endless = read_text(std::io::repeat(b'#'), "c.yaml").map(drop).unwrap_err();
+        assert_eq!(endless.to_string(), "c.yaml is larger than 32 MiB");
     }
 }
