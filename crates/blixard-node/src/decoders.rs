@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::api::join::{JoinReply, JoinRequest};
-use crate::api::server::extract;
+use crate::api::server::router;
 use crate::api::{
     ClusterView, DocumentView, EntryView, EventView, ExplainView, Fault, ImageView, LiveView, TokenView, VmView,
 };
@@ -243,7 +243,7 @@ pub fn answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
 /// client gets.
 pub fn request(bytes: &[u8]) -> Result<Vec<u8>, String> {
     thread_local! {
-        static ROUTES: axum::Router = extract::readers();
+        static ROUTES: axum::Router = router::readers();
     }
     let app = ROUTES.with(axum::Router::clone);
     let exchange = async {

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use super::vms::{CHUNKS_WAITING_MAX, streamed};
-use super::{Freshness, Json, Query, Server};
+use super::request::{Freshness, Query};
+use super::response::{CHUNKS_WAITING_MAX, Json, streamed};
+use super::state::Server;
 use blixard_api::{AuditView, Fault};
 
 /// Selects entries of the audit trail.

@@ -5,11 +5,10 @@
 //! the node dies before that, the audit trail lacks the waiting entries. The node's own log output still has them.
 
 use blixard_core::{
-    Actor, AuditOperation, Change, Command, ConsensusError, ContentHash, EndpointId, ImageId, RequestId, RequestKey,
+    Actor, AuditOperation, Change, Command, ConsensusError, ContentHash, EndpointId, NodeId, RequestId, RequestKey,
 };
 use tokio::sync::mpsc;
 
-use super::Server;
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
 
@@ -26,6 +25,20 @@ impl AuditQueue {
         tokio::spawn(record(raft, commands));
         Self(waiting)
     }
+
+    /// Queues the record that `node` did something for a client.
+    pub(super) fn push(&self, node: NodeId, client: EndpointId, operation: AuditOperation, object: String) {
+        let mut id = RequestId([0; 16]);
+        // The id ensures that there is one entry, however often the command is proposed. Without random bytes there may
+        // be two.
+        let request = getrandom::fill(&mut id.0).is_ok().then_some(RequestKey { id, content: ContentHash([0; 16]) });
+        tracing::info!(client = %client.short(), %operation, object, "carried out a request of a client");
+        let change = Change::RecordDeed { node, client, deed: operation, object };
+        let command = Command { request, at: clock::now(), by: Actor::Node(node), change };
+        if self.0.try_send(command).is_err() {
+            tracing::warn!(%operation, "too many actions wait for the audit trail: this one is not recorded");
+        }
+    }
 }
 
 async fn record(raft: Raft, mut commands: mpsc::Receiver<Command>) {
@@ -41,30 +54,6 @@ async fn record(raft: Raft, mut commands: mpsc::Receiver<Command>) {
                 // `propose` has already waited for a leader.
                 Err(error) => tracing::debug!(%error, "retrying an entry of the audit trail"),
             }
-        }
-    }
-}
-
-impl Server {
-    /// Describes an image on this node for the audit trail: the name of the image and the number of the node.
-    pub(super) fn image_here(&self, image: ImageId) -> String {
-        let name = self.inner.raft.read(|state| state.images.get(&image).map(|image| image.name.clone()));
-        let name = name.map_or_else(|| image.short(), |name| name.to_string());
-        format!("{name} node={}", self.inner.me)
-    }
-
-    /// Records in the audit trail that this node did something for a client.
-    pub(super) fn record(&self, client: EndpointId, operation: AuditOperation, object: String) {
-        let mut id = RequestId([0; 16]);
-        // The id ensures that there is one entry, however often the command is proposed. Without random bytes there may
-        // be two.
-        let request = getrandom::fill(&mut id.0).is_ok().then_some(RequestKey { id, content: ContentHash([0; 16]) });
-        let node = self.inner.me;
-        tracing::info!(client = %client.short(), %operation, object, "carried out a request of a client");
-        let change = Change::RecordDeed { node, client, deed: operation, object };
-        let command = Command { request, at: clock::now(), by: Actor::Node(node), change };
-        if self.inner.audit_queue.0.try_send(command).is_err() {
-            tracing::warn!(%operation, "too many actions wait for the audit trail: this one is not recorded");
         }
     }
 }

@@ -8,8 +8,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Number, Value};
 
-use super::{BODY_BYTES_MAX, RequestContext};
+use super::request::RequestContext;
 use blixard_api::Fault;
+
+/// Largest JSON body: user data of 64 KiB, escaped, with a margin.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+pub(super) fn body_limit() -> axum::extract::DefaultBodyLimit {
+    axum::extract::DefaultBodyLimit::max(BODY_BYTES_MAX)
+}
 
 /// Reads the body of a request to its end, within the limit for JSON.
 pub(super) async fn read_whole(request: Request) -> Result<(Parts, Bytes), Fault> {

@@ -4,7 +4,10 @@ use axum::extract::State;
 use blixard_core::{AuditOperation, ImageId, NodeId, Rejection};
 
 use super::forward::ById;
-use super::{Json, RequestContext, Server, peer_client};
+use super::peer_client;
+use super::request::RequestContext;
+use super::response::Json;
+use super::state::Server;
 use crate::agent::{CachedImage, VerifyState};
 use blixard_api::{CachedView, CollectedView, Fault, FaultKind, NodeCacheView, VerificationView, VerifiedState};
 

@@ -3,22 +3,12 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, DocumentName, ImageName};
 
-use super::{Body, Freshness, Json, Path, RequestContext, Server};
-use crate::catalogs::{Catalog, NOTE_CHARS_MAX, PublishedImage, PullError, PullState};
-use blixard_api::{CatalogView, Fault, FaultKind, OriginView, PublishImage, PublishedView, PullImage, PullView};
-
-impl From<PullError> for Fault {
-    fn from(error: PullError) -> Self {
-        let kind = match error {
-            PullError::Catalog(error) => return error.into(),
-            PullError::Internal(error) => return error.into(),
-            PullError::NotFollowed(_) | PullError::NotPublished(..) => FaultKind::NotFound,
-            PullError::NameTaken(_) | PullError::KnownAs(_) | PullError::TooMany => FaultKind::Conflict,
-            PullError::Failed(_) | PullError::NotSharing => FaultKind::Conflict,
-        };
-        Self::new(kind, error)
-    }
-}
+use super::body::Body;
+use super::request::{Freshness, Path, RequestContext};
+use super::response::Json;
+use super::state::Server;
+use crate::catalogs::{Catalog, NOTE_CHARS_MAX, PublishedImage, PullState};
+use blixard_api::{CatalogView, Fault, OriginView, PublishImage, PublishedView, PullImage, PullView};
 
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<CatalogView>>, Fault> {
     let catalogs = server.inner.catalogs.list().await?;

@@ -18,8 +18,10 @@ use serde::Deserialize;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 
-use super::vms::streamed;
-use super::{Query, RequestContext, Server, peer_client, peers};
+use super::request::{Query, RequestContext};
+use super::response::streamed;
+use super::state::{Server, endpoint_of};
+use super::{peer_client, peers};
 use crate::transfers::TransferState;
 
 /// Shortest time between two notices.
@@ -47,7 +49,7 @@ pub(super) async fn watch(
     context: RequestContext,
     Query(query): Query<ChangeQuery>,
 ) -> Result<Response, Fault> {
-    query.node.map(|node| super::forward::endpoint_of(&server, node)).transpose()?;
+    query.node.map(|node| endpoint_of(&server, node)).transpose()?;
     Ok(notices(server, query, Some(context.caller.0)))
 }
 

@@ -3,7 +3,10 @@
 use axum::extract::State;
 use blixard_core::{Change, Client, EndpointId};
 
-use super::{Body, Freshness, Json, Path, RequestContext, Server};
+use super::body::Body;
+use super::request::{Freshness, Path, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use blixard_api::{ClientView, Fault, GrantClient};
 use blixard_runtime::clock;
 

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use blixard_transport::{Connection, Protocol};
 
-use super::{Server, peer_client};
+use super::peer_client;
+use super::state::Server;
 use blixard_api::Fault;
 use blixard_runtime::backoff::random_byte;
 use blixard_runtime::clock;

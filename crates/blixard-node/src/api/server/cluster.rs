@@ -5,8 +5,12 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
 
-use super::view::GroupStatus;
-use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
+use super::body::Body;
+use super::peer_client::STATUS_TIMEOUT;
+use super::request::{Freshness, Path, Query, RequestContext};
+use super::response::Json;
+use super::state::Server;
+use super::view::{GroupStatus, margin};
 use blixard_api::{ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
 use blixard_runtime::clock;
 
@@ -24,7 +28,7 @@ pub(super) async fn show(
 /// Waits for a current state, but only briefly: the status matters most when there is no quorum.
 async fn catch_up(server: &Server, freshness: Freshness) {
     if !freshness.stale {
-        let _ = tokio::time::timeout(super::view::STATUS_TIMEOUT, server.read_or_fall_back()).await;
+        let _ = tokio::time::timeout(STATUS_TIMEOUT, server.read_or_fall_back()).await;
     }
 }
 
@@ -145,44 +149,5 @@ fn node_state(seen: &GroupStatus, node: NodeId) -> NodeState {
         _ if !seen.contacts.silent.contains_key(&node) => NodeState::Unknown,
         None => NodeState::Joining,
         Some(_) => NodeState::Unreachable,
-    }
-}
-
-/// Describes how many more voters may fail before writes stop.
-pub(super) fn margin(voters: usize, reachable: Option<usize>, changing: bool) -> String {
-    let majority = voters / 2 + 1;
-    let Some(reachable) = reachable else {
-        return format!("no leader: nothing can be written until {majority} of the {voters} voters reach each other");
-    };
-    let seen = format!("{reachable} of {voters} voters reachable");
-    if changing {
-        // A majority of the previous voters may be needed as well, so the margin is unknown.
-        return format!("{seen}: the set of voters is changing");
-    }
-    match reachable.checked_sub(majority) {
-        None => format!("{seen}: nothing can be written until {majority} are"),
-        Some(0) if voters == 1 => format!("{seen}: its loss stops writes"),
-        Some(0) => format!("{seen}: one more loss stops writes"),
-        Some(1) => format!("{seen}: one loss is tolerated"),
-        Some(spare) => format!("{seen}: {spare} losses are tolerated"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::margin;
-
-    #[test]
-    fn the_margin_counts_the_voters_that_may_still_fail() {
-        assert_eq!(margin(3, Some(2), false), "2 of 3 voters reachable: one more loss stops writes");
-        assert_eq!(margin(3, Some(3), false), "3 of 3 voters reachable: one loss is tolerated");
-        assert_eq!(margin(5, Some(5), false), "5 of 5 voters reachable: 2 losses are tolerated");
-        assert_eq!(margin(1, Some(1), false), "1 of 1 voters reachable: its loss stops writes");
-        assert_eq!(margin(3, Some(1), false), "1 of 3 voters reachable: nothing can be written until 2 are");
-        assert_eq!(
-            margin(3, None, false),
-            "no leader: nothing can be written until 2 of the 3 voters reach each other"
-        );
-        assert_eq!(margin(3, Some(3), true), "3 of 3 voters reachable: the set of voters is changing");
     }
 }

@@ -6,7 +6,9 @@ use blixard_core::{EndpointId, ImageName, Part};
 use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 
-use super::{Freshness, Json, Path, Query, RequestContext, Server};
+use super::request::{Freshness, Path, Query, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use blixard_api::{ComparedView, Fault, FaultKind};
 
 /// Selects the image to compare with.

@@ -1,54 +1,15 @@
 //! Requests about the definitions of VMs. One request creates or changes a VM with one command.
 
-use std::borrow::Cow;
-
 use axum::extract::State;
-use blixard_core::{
-    Answer, Change, ClientRole, DefineVm, DefinitionPlan, FirstBoot, Rejection, Vm, VmDefinition, VmId, VmName,
-};
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
-use serde::Deserialize;
+use blixard_core::{Answer, Change, ClientRole, FirstBoot, Vm, VmId, VmName};
 
+use super::body::Body;
 use super::outage::Source;
-use super::vms::{VmFreshness, deleted, look_up, no_such};
-use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
-use crate::agent;
-use blixard_api::{
-    DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, LabelFilter, PutDefinition, first_boot,
-};
-
-/// Filters of a list. The parameter `label` may be repeated.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(try_from = "Vec<(String, String)>")]
-pub(super) struct Labels(Vec<LabelFilter>);
-
-impl Labels {
-    pub(super) fn select(&self, state: &blixard_core::State, vm: &Vm) -> bool {
-        self.0.is_empty() || LabelFilter::all_match(&self.0, &state.definition(vm).labels)
-    }
-}
-
-impl TryFrom<Vec<(String, String)>> for Labels {
-    type Error = String;
-
-    fn try_from(parameters: Vec<(String, String)>) -> Result<Self, String> {
-        let labels = parameters.iter().filter(|(name, _)| name == "label");
-        labels.map(|(_, filter)| filter.parse()).collect::<Result<_, _>>().map(Self)
-    }
-}
-
-impl JsonSchema for Labels {
-    fn schema_name() -> Cow<'static, str> {
-        "Labels".into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "properties": { "label": {
-            "description": "Only VMs with all these labels, each as `KEY=VALUE`, or as `KEY` for any value.",
-            "type": "array", "items": { "type": "string", "pattern": "^[^=]" },
-        } } })
-    }
-}
+use super::request::{Freshness, Path, Query, RequestContext};
+use super::response::Json;
+use super::state::Server;
+use super::vm_lookup::{Labels, VmFreshness, deleted, look_up, no_such};
+use blixard_api::{DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition, first_boot};
 
 pub(super) async fn list(
     State(server): State<Server>,
@@ -186,44 +147,4 @@ pub(super) async fn delete(
         server.change(context, change).await?;
     }
     Ok(Json(()))
-}
-
-impl Server {
-    /// Returns the command for the definition of a VM, or of a new one. Reads the files that `old` does not have.
-    pub(super) async fn define_command(
-        &self,
-        id: Option<VmId>,
-        definition: VmDefinition,
-        old: &FirstBoot,
-    ) -> Result<DefineVm, Fault> {
-        if id.is_none() && self.inner.raft.read(|state| state.image_named(&definition.image).is_none()) {
-            return Err(Fault::not_found(format!("there is no image named {}", definition.image)));
-        }
-        let added = definition.first_boot.files.iter().filter(|source| !old.files.contains(source));
-        let files = self.config_files(added.cloned().collect()).await?;
-
-        let mut command = match id {
-            Some(id) => DefineVm::change(id, definition),
-            None => {
-                let mut id = VmId([0; 16]);
-                getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
-                DefineVm::create(id, definition)
-            }
-        };
-        command.files = files;
-        Ok(command)
-    }
-
-    /// Plans a command. The outer error is for a VM that no driver would launch, which apply cannot know.
-    pub(super) fn check_definition(&self, command: &DefineVm) -> Result<Result<DefinitionPlan, Rejection>, Fault> {
-        self.inner.raft.read(|state| {
-            let plan = state.plan_definition(command);
-            if let Ok(plan) = &plan
-                && let Some(image) = state.images.get(&plan.vm().image())
-            {
-                agent::check_launch(plan.vm(), plan.definition(), &image.manifest).map_err(Fault::bad_request)?;
-            }
-            Ok(plan)
-        })
-    }
 }

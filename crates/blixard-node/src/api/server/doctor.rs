@@ -1,15 +1,15 @@
 //! Requests for health checks of a node. This module collects the facts, and `doctor/` evaluates them.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 
 use axum::extract::State;
 use blixard_core::{EndpointId, EventKind, NodeId, Role};
 use futures::StreamExt;
 
-use super::cluster::margin;
-use super::{Json, Server, queue, reach};
+use super::response::Json;
+use super::state::{HostChecks, Server};
+use super::view::margin;
+use super::{queue, reach};
 use crate::api::join::last_key_conflict;
 use crate::doctor::{self, Checkup, Facts, Group, Host, Net, Peer, Transfer};
 use blixard_api::{Fault, PingView, QueuedState, bootstrap};
@@ -23,14 +23,6 @@ const CONCURRENT_PROBES_MAX: usize = 128;
 const TCP_PROBES_MAX: usize = 4;
 /// Period over which elections are counted.
 const HOUR_MS: u64 = 3_600_000;
-
-/// Inputs for the checks of this host.
-#[derive(Debug, Clone)]
-pub(crate) struct HostChecks {
-    pub(crate) data_dir: PathBuf,
-    /// Command that starts a guard process; `None` where no real guests run.
-    pub(crate) guard: Option<Vec<OsString>>,
-}
 
 /// Runs all health checks of this node.
 pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>, Fault> {

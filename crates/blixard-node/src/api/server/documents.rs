@@ -6,20 +6,22 @@ use std::time::Duration;
 use axum::body::Body as RawBody;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use blixard_core::limits::{CONFIG_FILES_MAX, DOCUMENT_VALUE_BYTES_MAX};
-use blixard_core::{AuditOperation, ConfigFile, ConfigSource, DocumentKey, DocumentName, ShareId};
+use blixard_core::limits::DOCUMENT_VALUE_BYTES_MAX;
+use blixard_core::{AuditOperation, DocumentKey, DocumentName, ShareId};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use super::vms::{CHUNKS_WAITING_MAX, streamed};
-use super::{BYTES, Body, Json, Path, Query, RequestContext, Server};
+use super::body::Body;
+use super::request::{Path, Query, RequestContext, new_share_id};
+use super::response::{BYTES, CHUNKS_WAITING_MAX, Json, streamed};
+use super::state::Server;
 use crate::documents::{DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX};
 use blixard_api::{
-    ConfigFileView, CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault,
-    FaultKind, JoinDocument, OriginView,
+    CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault, FaultKind,
+    JoinDocument, OriginView,
 };
 use blixard_runtime::clock;
 
@@ -49,48 +51,7 @@ pub(super) struct KeyQuery {
     key: DocumentKey,
 }
 
-impl From<DocumentError> for Fault {
-    fn from(error: DocumentError) -> Self {
-        let kind = match &error {
-            DocumentError::NoDocument(_) | DocumentError::NoKey(..) => FaultKind::NotFound,
-            DocumentError::NotOpen | DocumentError::NotHere(..) | DocumentError::Unreached(_) => FaultKind::Unavailable,
-            DocumentError::Empty | DocumentError::TooLarge => FaultKind::BadRequest,
-            DocumentError::Full(_)
-            | DocumentError::TooMany
-            | DocumentError::ClockBehind
-            | DocumentError::ClockApart(_) => FaultKind::Conflict,
-            DocumentError::ReadOnly(_) | DocumentError::NameTaken(_) | DocumentError::Here(_) => FaultKind::Conflict,
-            DocumentError::NotJoined(_) | DocumentError::Catalog => FaultKind::Conflict,
-            DocumentError::Refused | DocumentError::TooManyShares => FaultKind::Conflict,
-            DocumentError::ShareExists(_) => FaultKind::Unknown,
-            DocumentError::Storage(_) => FaultKind::Internal,
-        };
-        Self::new(kind, format!("{:#}", anyhow::Error::from(error)))
-    }
-}
-
 impl Server {
-    /// Reads the files of a new vm, with the values that this node currently has.
-    pub(super) async fn config_files(&self, sources: Vec<ConfigSource>) -> Result<Vec<ConfigFile>, Fault> {
-        let mut files = Vec::new();
-        // One file above the limit is enough for the request to be rejected.
-        for source in sources.into_iter().take(CONFIG_FILES_MAX + 1) {
-            let (entry, content) = self.inner.documents.get(&source.document, &source.key).await?;
-            files.push(ConfigFile { source, hash: entry.hash, content });
-        }
-        Ok(files)
-    }
-
-    /// Returns the files of a vm, and whether their values have changed since it was created.
-    pub(super) async fn config_file_views(&self, files: &[ConfigFile]) -> Vec<ConfigFileView> {
-        let mut views = Vec::new();
-        for ConfigFile { source, hash, .. } in files {
-            let now = self.inner.documents.hash(&source.document, &source.key).await.ok();
-            views.push(ConfigFileView { source: source.clone(), changed: now.map(|now| now != Some(*hash)) });
-        }
-        views
-    }
-
     fn entry_view(&self, entry: &Entry, latest: bool, here: bool) -> EntryView {
         EntryView {
             key: entry.key.clone(),
@@ -130,7 +91,7 @@ pub(super) async fn share(
     if request.ttl_ms == Some(0) {
         return Err(Fault::bad_request("the lifetime of a ticket must be longer than 0"));
     }
-    let id = super::shares::new_share_id(context)?;
+    let id = new_share_id(context)?;
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
     let nodes = server.addresses(TICKET_NODES_MAX);
     let shared = server.inner.documents.share(id, &document, request.write, expires_at, nodes).await;

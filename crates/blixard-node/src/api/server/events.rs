@@ -7,8 +7,9 @@ use bytes::Bytes;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use super::vms::streamed;
-use super::{Freshness, Json, Query, Server};
+use super::request::{Freshness, Query};
+use super::response::{Json, streamed};
+use super::state::Server;
 use blixard_api::{EventView, Fault};
 
 /// Most lines that wait for a slow reader.

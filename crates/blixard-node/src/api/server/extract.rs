@@ -1,7 +1,6 @@
 //! Inputs that handlers extract from requests. Each input can describe itself for the OpenAPI document. It can also be
 //! parsed without a running node, to test all parsers that a caller can reach.
 
-use axum::Router;
 use axum::extract::{FromRequest, FromRequestParts, Request, State};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -9,17 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::body::Body;
 use super::handler::BoxedHandler;
-use super::{BYTES, Body, Path, Query, RequestContext, body_limit, peer, routes};
+use super::request::{Path, Query, RequestContext};
+use super::response::BYTES;
 use blixard_api::Fault;
 use blixard_api::headers::REQUEST_HEADER;
-
-/// Returns a router for all requests of the API and between members. It parses all inputs of a request, and then sends
-/// an empty response.
-pub(crate) fn readers() -> Router {
-    let readers = routes::readers().chain(peer::readers());
-    readers.fold(Router::new(), |router, (path, reader)| router.route(path, reader)).layer(body_limit())
-}
 
 /// Returns a route that parses all inputs of a handler and does nothing with them.
 pub(super) fn reader<T: Inputs + 'static>(method: MethodFilter) -> MethodRouter {
@@ -170,27 +164,3 @@ inputs!(A, B);
 inputs!(A, B, C);
 inputs!(A, B, C, D);
 inputs!(A, B, C, D, E);
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use blixard_core::EndpointId;
-    use http::StatusCode;
-    use tower::ServiceExt;
-
-    use super::*;
-    use blixard_transport::http::Caller;
-
-    #[tokio::test]
-    async fn the_readers_know_every_request_of_the_api() {
-        for rule in routes::rules() {
-            let path = rule.path.replace(['{', '}'], "");
-            let request = http::Request::builder().method(&rule.method).uri(&path);
-            let mut request = request.body(axum::body::Body::empty()).unwrap();
-            request.extensions_mut().insert(Caller(EndpointId([0; 32])));
-            let status = readers().oneshot(request).await.unwrap().status();
-            let is_known = !matches!(status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED);
-            assert!(is_known, "{} {path}: {status}", rule.method);
-        }
-    }
-}

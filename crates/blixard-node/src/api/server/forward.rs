@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 
 use super::extract::{Input, Operation};
 use super::outage::Source;
-use super::{Freshness, Path, Query, RequestContext, Server, body, leadership, peer_client, vms};
+use super::request::{Freshness, Path, Query, RequestContext};
+use super::state::{Server, endpoint_of};
+use super::{body, peer_client, vm_lookup};
 use blixard_api::{Fault, FaultKind};
 
 /// Subject of a request. It decides which node the request concerns.
@@ -49,11 +51,6 @@ impl NodeQuery {
         let Some(node) = self.node.filter(|node| *node != server.inner.me) else { return Ok(None) };
         Ok(Some((node, endpoint_of(server, node)?)))
     }
-}
-
-pub(super) fn endpoint_of(server: &Server, node: NodeId) -> Result<EndpointId, Fault> {
-    let key = server.inner.raft.read(|state| state.nodes.get(&node).map(|node| node.endpoint));
-    Ok(key.ok_or(Rejection::UnknownNode(node))?)
 }
 
 impl Subject {
@@ -181,7 +178,7 @@ async fn forward_to_node(
     let subject = forwarding.subject;
     let (mut parts, content) = request.into_parts();
     let node = if subject == Subject::Leader {
-        leadership::remote_node(&server)?
+        remote_leader(&server)?
     } else {
         let Query(query) = Query::<NodeQuery>::from_request_parts(&mut parts, &()).await?;
         query.remote_node(&server)?
@@ -209,7 +206,7 @@ async fn forward_to_vm_host(
     mut request: Request,
     next: Next,
 ) -> Result<(Source, Response), Fault> {
-    let (source, vm) = vms::find(&server, &name).await?;
+    let (source, vm) = vm_lookup::find(&server, &name).await?;
     request.extensions_mut().insert(vm.id);
     let Some((node, endpoint)) = host(&server, &vm)? else { return Ok((source, next.run(request).await)) };
 
@@ -222,6 +219,20 @@ async fn forward_to_vm_host(
         _ => fault,
     })?;
     Ok((source, answer))
+}
+
+/// Returns the leader, or `None` if it is this node.
+fn remote_leader(server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
+    let leader = server.inner.raft.view().leader.ok_or_else(no_leader)?;
+    if leader == server.inner.me {
+        return Ok(None);
+    }
+    let endpoint = server.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint));
+    Ok(Some((leader, endpoint.ok_or_else(no_leader)?)))
+}
+
+fn no_leader() -> Fault {
+    Fault::new(FaultKind::Unavailable, "there is no leader: see `blixard cluster status --stale`")
 }
 
 /// Returns the node that a vm is placed on, or `None` if it is this one.

@@ -10,9 +10,14 @@ use blixard_core::{VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use http::{StatusCode, header};
 
+use super::body::Body;
 use super::forward::ById;
 use super::outage::Source;
-use super::{Body, Freshness, Json, Path, Query, Server, vms};
+use super::request::{Freshness, Path, Query};
+use super::response::Json;
+use super::state::Server;
+use super::tunnels::is_tunnel;
+use super::vm_lookup;
 use crate::agent::login_authority;
 use blixard_runtime::clock;
 
@@ -40,11 +45,6 @@ pub(super) async fn screen(
     request: Request,
 ) -> Result<Response, Fault> {
     tunnel(&server, vm, TunnelEnd::Screen, request).await
-}
-
-/// Returns true for a request that opens a tunnel.
-pub(super) fn is_tunnel(request: &Request) -> bool {
-    request.headers().get(header::UPGRADE).is_some_and(|value| value == TUNNEL_UPGRADE)
 }
 
 async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> Result<Response, Fault> {
@@ -86,7 +86,7 @@ pub(super) async fn log_in(
     Body(context, request): Body<LogIn>,
 ) -> Result<(Source, Json<LoginView>), Fault> {
     let key = request.key.parse().map_err(|error| Fault::bad_request(format!("key: {error}")))?;
-    let ((source, vm), client) = (vms::find(&server, &name).await?, context.caller.0);
+    let ((source, vm), client) = (vm_lookup::find(&server, &name).await?, context.caller.0);
     let authority = server.inner.raft.read(|state| login_authority(state, &vm)).ok_or_else(|| {
         let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
         Fault::new(FaultKind::Conflict, text)

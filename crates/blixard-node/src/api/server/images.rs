@@ -1,7 +1,7 @@
 //! Requests about images: upload blobs, create images from them, list, export and delete images.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body as RawBody;
 use axum::extract::State;
@@ -15,8 +15,12 @@ use futures::{Stream, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::BodyExt;
 
+use super::body::Body;
+use super::request::{Freshness, Path, Query, RequestContext};
+use super::response::{BYTES, Json};
+use super::state::Server;
+use super::uploads::Upload;
 use super::view::GroupStatus;
-use super::{BYTES, Body, Freshness, Json, Path, Query, RequestContext, Server};
 use crate::agent::FreeSpaceError;
 use blixard_api::{AddImage, BlobView, BootView, Fault, FaultKind, ImageSource, ImageView, PrefetchView};
 use blixard_blobs::{ImportError, ImportedBlob};
@@ -33,27 +37,6 @@ const SPACE_STEP_BYTES: u64 = 4 << 20;
 /// Time after which an upload is dropped if no image uses it.
 const UPLOAD_KEPT: Duration = Duration::from_secs(3600);
 
-/// Uploaded blob. Several clients may have uploaded the same content independently.
-pub(super) struct Upload {
-    pub(super) blob: ImportedBlob,
-    /// Time of the last upload.
-    at: Instant,
-    /// Number of uploads that were not used yet.
-    waiting: usize,
-}
-
-/// Marks one upload of each blob as used, and drops blobs without unused uploads. Other clients may still need their
-/// uploads of the same blob.
-pub(super) fn mark_used(server: &Server, blobs: impl IntoIterator<Item = BlobHash>) {
-    let mut uploads = server.inner.uploads.lock().expect("no holder of this lock panics");
-    for hash in blobs {
-        if let Some(upload) = uploads.get_mut(&hash) {
-            upload.waiting = upload.waiting.saturating_sub(1);
-        }
-    }
-    uploads.retain(|_, upload| upload.waiting > 0);
-}
-
 pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Result<Json<BlobView>, Fault> {
     let me = server.inner.me;
     if server.inner.raft.read(|state| state.nodes.get(&me).is_some_and(Node::is_witness)) {
@@ -61,7 +44,7 @@ pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Resul
         return Err(Fault::new(FaultKind::Conflict, text));
     }
     {
-        let uploads = server.inner.uploads.lock().expect("no holder of this lock panics");
+        let uploads = server.inner.uploads.lock();
         if uploads.len() >= UPLOADS_MAX {
             let text = format!("{UPLOADS_MAX} uploads wait to become part of an image: add the images first");
             return Err(Fault::new(FaultKind::Conflict, text));
@@ -81,17 +64,12 @@ pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Resul
     })?;
     metrics.imported_bytes.inc_by(blob.bytes);
     let view = BlobView { hash: blob.hash, bytes: blob.bytes };
-    {
-        let mut uploads = server.inner.uploads.lock().expect("no holder of this lock panics");
-        let waiting = uploads.get(&blob.hash).map_or(0, |upload| upload.waiting) + 1;
-        uploads.insert(blob.hash, Upload { blob, at: Instant::now(), waiting });
-    }
+    server.inner.uploads.add(blob);
     let inner = Arc::downgrade(&server.inner);
     tokio::spawn(async move {
         tokio::time::sleep(UPLOAD_KEPT).await;
         if let Some(inner) = inner.upgrade() {
-            let mut uploads = inner.uploads.lock().expect("no holder of this lock panics");
-            uploads.retain(|_, upload| upload.at.elapsed() < UPLOAD_KEPT);
+            inner.uploads.drop_older_than(UPLOAD_KEPT);
         }
     });
     Ok(Json(view))
@@ -179,7 +157,7 @@ pub(super) async fn add(
     if let Err(error) = server.inner.transfers.forget(id).await {
         tracing::warn!(image = %id.short(), error = format!("{error:#}"), "cannot end the transfer of an imported image");
     }
-    mark_used(&server, hashes);
+    server.inner.uploads.mark_used(hashes);
     let view = server.inner.raft.read(|state| state.images.get(&id).map(|image| view(state, image, None)));
     view.map(Json).ok_or_else(|| Fault::not_found("the image was deleted right after it was added"))
 }
@@ -201,7 +179,7 @@ fn part(server: &Server, hash: BlobHash) -> Result<Part, Fault> {
 
 /// Returns an uploaded blob and the index of its chunks.
 fn upload_of(server: &Server, hash: BlobHash) -> Result<(Part, Option<Bytes>), Fault> {
-    let uploads = server.inner.uploads.lock().expect("no holder of this lock panics");
+    let uploads = server.inner.uploads.lock();
     let Upload { blob, .. } = uploads.get(&hash).ok_or_else(|| {
         Fault::not_found(format!(
             "blob {} is not on this node: upload it again (unused uploads are kept for an hour)",

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_core::{AuditOperation, EndpointId, HEALTHY_WITHIN_MS, NodeId};
+use blixard_core::{AuditOperation, HEALTHY_WITHIN_MS, NodeId};
 
-use super::{Body, Json, Server};
+use super::body::Body;
+use super::response::Json;
+use super::state::Server;
 use blixard_api::{Fault, FaultKind, TransferLeader};
 use blixard_consensus::GroupView;
 
@@ -15,20 +17,6 @@ use blixard_consensus::GroupView;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which this node checks for a new leader.
 const POLL_EVERY: Duration = Duration::from_millis(20);
-
-/// Returns the leader, or `None` if it is this node.
-pub(super) fn remote_node(server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
-    let leader = server.inner.raft.view().leader.ok_or_else(no_leader)?;
-    if leader == server.inner.me {
-        return Ok(None);
-    }
-    let endpoint = server.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint));
-    Ok(Some((leader, endpoint.ok_or_else(no_leader)?)))
-}
-
-fn no_leader() -> Fault {
-    Fault::new(FaultKind::Unavailable, "there is no leader: see `blixard cluster status --stale`")
-}
 
 /// Transfers leadership from this node to another one, and waits until another node leads.
 pub(super) async fn transfer(

@@ -17,8 +17,9 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 
 use super::forward::ById;
-use super::vms::{CHUNKS_WAITING_MAX, streamed};
-use super::{BYTES, Query, Server};
+use super::request::Query;
+use super::response::{BYTES, CHUNKS_WAITING_MAX, streamed};
+use super::state::Server;
 use crate::agent::Agent;
 use blixard_api::Fault;
 use blixard_api::headers::{LOG_POSITION_HEADER, VM_HEADER};

@@ -7,7 +7,9 @@ use blixard_core::VmId;
 use serde::Deserialize;
 
 use super::forward::ById;
-use super::{Json, Query, RequestContext, Server};
+use super::request::{Query, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use crate::logs::Filter;
 
 /// Selects the time that figures cover.

@@ -4,7 +4,10 @@ use axum::extract::State;
 use blixard_api::{Fault, FaultKind, RecipientView};
 use blixard_core::{Change, Recipient, RecipientName, Rejection};
 
-use super::{Body, Freshness, Json, Path, RequestContext, Server};
+use super::body::Body;
+use super::request::{Freshness, Path, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use crate::notify::{Destination, TestOutcome};
 
 /// Lists the recipients. The leader answers, because only it knows why deliveries fail.

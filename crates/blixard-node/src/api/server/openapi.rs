@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::BYTES;
 use super::extract::Operation;
+use super::response::BYTES;
 use blixard_api::{Fault, FaultKind};
 
 /// Location of the named schemas in the document.

@@ -6,19 +6,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::State;
 use axum::response::{IntoResponseParts, ResponseParts};
-use blixard_core::{NodeId, VmId};
+use blixard_core::NodeId;
 use blixard_hypervisor::VmState;
-use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::liveness::{Moment, NodeContacts, Round, RunningVms, Transition};
-use super::view::STATUS_TIMEOUT;
-use super::{Json, Server, peer_client};
+use super::peer_client::{self, STATUS_TIMEOUT};
+use super::state::{Server, endpoint_of};
 use crate::agent::list_with_halts;
 use blixard_api::Fault;
 use blixard_api::headers::STALE_HEADER;
+use blixard_consensus::GroupView;
 use blixard_runtime::{clock, tasks};
 
 /// Interval at which a read that waits for the leader checks for an outage.
@@ -47,17 +46,6 @@ impl IntoResponseParts for Source {
     }
 }
 
-/// Answer to a probe.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ProbeAnswer {
-    /// VMs whose guests run on the node; `None` if it fails to list them.
-    pub(super) running: Option<BTreeSet<VmId>>,
-}
-
-pub(super) async fn answer_probe(State(server): State<Server>) -> Json<ProbeAnswer> {
-    Json(ProbeAnswer { running: server.running_here().await.as_deref().cloned() })
-}
-
 fn now() -> Moment {
     Moment { instant: Instant::now(), unix: clock::now() }
 }
@@ -83,6 +71,18 @@ impl Server {
             },
         }
         Ok(Source::LastKnown(self.inner.me))
+    }
+
+    /// Returns the view of the node that this one takes for the leader. Returns this node's own if there is no answer.
+    pub(super) async fn leader_view(&self) -> GroupView {
+        let own = self.inner.raft.view();
+        if let Some(leader) = own.leader.filter(|_| !own.is_leader())
+            && let Some(endpoint) = self.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint))
+            && let Ok(Ok(seen)) = tokio::time::timeout(STATUS_TIMEOUT, peer_client::group(self, endpoint)).await
+        {
+            return seen;
+        }
+        own
     }
 
     /// Returns the nodes as this node knows them without the leader, for the request of a client.
@@ -138,7 +138,7 @@ impl Server {
     async fn probe(&self, node: NodeId) {
         if node == self.inner.me {
             self.running_here().await;
-        } else if let Ok(endpoint) = super::forward::endpoint_of(self, node)
+        } else if let Ok(endpoint) = endpoint_of(self, node)
             && let Ok(answer) = peer_client::probe(self, endpoint).await
         {
             self.inner.liveness.tracker().record_answer(node, answer.running.map(Arc::new), now());
@@ -146,7 +146,7 @@ impl Server {
     }
 
     /// Returns the VMs whose guests run on this node.
-    async fn running_here(&self) -> RunningVms {
+    pub(super) async fn running_here(&self) -> RunningVms {
         let (me, driver) = (self.inner.me, self.inner.driver.clone());
         let recent = self.inner.liveness.tracker().answer(me, Instant::now(), OWN_LIST_LIFETIME);
         if let Some(running) = recent {

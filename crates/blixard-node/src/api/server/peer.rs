@@ -17,31 +17,27 @@ use serde::Deserialize;
 
 use super::extract::{Inputs, reader};
 use super::handler::BoxedHandler;
-use super::{Json, Path, Query, Server, cache, changes, outage, queue, recovery, routes, shares};
+use super::peer_client::ProbeAnswer;
+use super::request::{Path, Query};
+use super::response::Json;
+use super::routes::{self, MemberRoute};
+use super::state::Server;
+use super::{cache, changes, queue, recovery, shares};
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
 use blixard_transport::http::Caller;
-
-/// Request between members.
-pub(super) struct Route {
-    pub(super) path: &'static str,
-    /// Least role of the client for which the request is made; `None` if a node makes it for itself.
-    pub(super) least: Option<ClientRole>,
-    pub(super) handler: MethodRouter<Server>,
-    pub(super) reader: MethodRouter,
-}
 
 fn route<T: Inputs + 'static>(
     least: Option<ClientRole>,
     method: MethodFilter,
     path: &'static str,
     handler: impl Handler<T, Server>,
-) -> Route {
-    Route { path, least, handler: on(method, BoxedHandler::new(handler)), reader: reader::<T>(method) }
+) -> MemberRoute {
+    MemberRoute { path, least, handler: on(method, BoxedHandler::new(handler)), reader: reader::<T>(method) }
 }
 
-fn table() -> impl Iterator<Item = Route> {
+fn table() -> impl Iterator<Item = MemberRoute> {
     const GET: MethodFilter = MethodFilter::GET;
     const POST: MethodFilter = MethodFilter::POST;
     let own = [
@@ -49,7 +45,7 @@ fn table() -> impl Iterator<Item = Route> {
         route(None, GET, "/standing", async |State(server): State<Server>| Json(server.inner.raft.log_status())),
         route(Some(Admin), GET, "/recovery", recovery::show_for_member),
         route(Some(Admin), POST, "/recovery", recovery::recover_for_member),
-        route(None, GET, "/probe", outage::answer_probe),
+        route(None, GET, "/probe", answer_probe),
         route(None, GET, "/vms/{vm}/live", serve_live),
         route(Some(Operator), GET, "/blobs/{hash}", serve_blob),
         route(Some(Viewer), GET, "/transfers", async |State(server): State<Server>| Json(queue::local_view(&server))),
@@ -69,7 +65,7 @@ pub(super) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
 }
 
 pub(super) fn router(server: Server) -> axum::Router {
-    let router = table().fold(axum::Router::new(), |router, Route { path, least, handler, .. }| {
+    let router = table().fold(axum::Router::new(), |router, MemberRoute { path, least, handler, .. }| {
         let handler = match least {
             Some(least) => handler.route_layer(from_fn_with_state((server.clone(), least), authorize)),
             None => handler,
@@ -92,6 +88,10 @@ async fn authorize(
     server.check_role(client, least).await?;
     request.extensions_mut().insert(Caller(client));
     Ok(next.run(request).await)
+}
+
+async fn answer_probe(State(server): State<Server>) -> Json<ProbeAnswer> {
+    Json(ProbeAnswer { running: server.running_here().await.as_deref().cloned() })
 }
 
 #[derive(schemars::JsonSchema, Deserialize)]

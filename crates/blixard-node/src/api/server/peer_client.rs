@@ -1,5 +1,6 @@
 //! Requests of this node to other members, over the `blixard/peer/1` protocol. The other side is `peer.rs`.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -12,12 +13,11 @@ use http::{Method, Request};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
-use super::outage::ProbeAnswer;
-use super::view::STATUS_TIMEOUT;
-use super::{Server, guests};
+use super::state::Server;
+use super::tunnels::is_tunnel;
 use crate::api::relay::relay;
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, FaultKind, Followed, LiveView};
@@ -30,10 +30,19 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Longest time for a member to answer a request about itself. It allows for a new connection, and for writing a small
 /// file to a busy disk.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time that a status request waits for another node. After that, it is answered without that node.
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most nodes that are queried at once. The responses of many more would only wait for each other.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Argument for requests without a body.
 pub(super) const NO_BODY: Option<&()> = None;
+
+/// Answer to a probe.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ProbeAnswer {
+    /// VMs whose guests run on the node; `None` if it fails to list them.
+    pub(super) running: Option<BTreeSet<VmId>>,
+}
 
 /// Sends a request to a member. Returns an error when the member does not answer, and otherwise its response or fault.
 async fn exchange(
@@ -180,7 +189,7 @@ pub(super) async fn forward(
     mut request: Request<RawBody>,
 ) -> Result<Response, Fault> {
     let client = hyper::upgrade::on(&mut request);
-    let slot = guests::is_tunnel(&request).then(|| server.inner.tunnels.slot()).transpose()?;
+    let slot = is_tunnel(&request).then(|| server.inner.tunnels.slot()).transpose()?;
     let mut answer = if slot.is_some() {
         let connection = server.inner.transport.connect_for_tunnel(peer, Protocol::Peer).await;
         let connection = connection.map_err(|error| unavailable(error.into()))?;

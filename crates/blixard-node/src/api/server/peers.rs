@@ -5,7 +5,8 @@ use std::time::Instant;
 use axum::extract::State;
 use blixard_core::{Node, SITE_LABEL};
 
-use super::{Json, Server};
+use super::response::Json;
+use super::state::Server;
 use blixard_api::PeerView;
 use blixard_blobs::SCORE_MAX;
 use blixard_transport::PathKind;

@@ -8,7 +8,10 @@ use blixard_core::{AuditOperation, EndpointId, ImageId, ImageName, NodeId, Rejec
 use serde::Deserialize;
 
 use super::forward::ById;
-use super::{Freshness, Json, Query, RequestContext, Server, peer_client};
+use super::peer_client;
+use super::request::{Freshness, Query, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use crate::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
 use blixard_api::{
     Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder, TransferStatsView,

@@ -3,8 +3,9 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, EndpointId};
 
-use super::forward::endpoint_of;
-use super::{Body, Json, Server};
+use super::body::Body;
+use super::response::Json;
+use super::state::{Server, endpoint_of};
 use blixard_api::{Fault, FaultKind, LimitsView, PeerLimitsView, SetLimits};
 use blixard_blobs::Rates;
 use blixard_core::limits::BYTES_PER_S_MIN;

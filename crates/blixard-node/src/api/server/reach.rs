@@ -5,8 +5,10 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_core::{EndpointId, NodeId};
 
-use super::forward::endpoint_of;
-use super::{Json, Path, Server, clocks};
+use super::clocks;
+use super::request::Path;
+use super::response::Json;
+use super::state::{Server, endpoint_of};
 use blixard_api::{CandidateView, Fault, FaultKind, HopView, PathsView, PingView};
 use blixard_transport::{Candidate, Connection, PathKind, Protocol};
 

@@ -8,8 +8,11 @@ use axum::extract::State;
 use blixard_core::{EndpointId, LogStatus, NodeId, RecoveryPlan};
 use http::Method;
 
+use super::body::Body;
 use super::peer_client::{self, NO_BODY};
-use super::{Body, Json, Query, RequestContext, Server};
+use super::request::{Query, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use blixard_api::{Fault, FaultKind, LostNodeView, RecoverCluster, RecoveryView};
 use blixard_runtime::clock;
 

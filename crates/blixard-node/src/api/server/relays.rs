@@ -2,7 +2,8 @@
 
 use axum::extract::State;
 
-use super::{Json, Server};
+use super::response::Json;
+use super::state::Server;
 use blixard_api::{Fault, PassView, RelayedView};
 
 pub(super) async fn relayed(State(server): State<Server>) -> Result<Json<RelayedView>, Fault> {

@@ -25,10 +25,11 @@ use super::forward::Subject::{self, Image, Leader, Node, Transfer, Vm};
 use super::forward::{self, Forwarding};
 use super::handler::BoxedHandler;
 use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
+use super::state::Server;
 use super::{
-    Server, audit, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
-    events, guests, images, leadership, logs, monitoring, notifications, peer, peers, queue, rate_limits, reach,
-    recovery, relays, shares, tokens, vms,
+    audit, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents, events,
+    guests, images, leadership, logs, monitoring, notifications, peers, queue, rate_limits, reach, recovery, relays,
+    shares, tokens, vms,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
@@ -50,6 +51,15 @@ struct Route {
     answer: DescribeResponse,
     /// `None` if the queried node calls the handler.
     forwarding: Option<Forwarding>,
+}
+
+/// Request between members.
+pub(super) struct MemberRoute {
+    pub(super) path: &'static str,
+    /// Least role of the client for which the request is made; `None` if a node makes it for itself.
+    pub(super) least: Option<ClientRole>,
+    pub(super) handler: MethodRouter<Server>,
+    pub(super) reader: MethodRouter,
 }
 
 /// Role that a request needs.
@@ -619,9 +629,9 @@ pub(super) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
 }
 
 /// Returns the requests that members forward to each other.
-pub(super) fn forwarded() -> impl Iterator<Item = peer::Route> {
+pub(super) fn forwarded() -> impl Iterator<Item = MemberRoute> {
     table().into_iter().filter_map(|Route { rule, handler, reader, forwarding, .. }| {
-        Some(peer::Route { path: forwarding?.member_path, least: Some(rule.least), handler, reader })
+        Some(MemberRoute { path: forwarding?.member_path, least: Some(rule.least), handler, reader })
     })
 }
 

@@ -3,8 +3,11 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, NodeId, Part, SecretHash, ShareId};
 
-use super::images::mark_used;
-use super::{Body, Json, Path, RequestContext, Server, peer_client};
+use super::body::Body;
+use super::peer_client;
+use super::request::{Path, RequestContext, new_share_id};
+use super::response::Json;
+use super::state::Server;
 use crate::shares::{Share, ShareError, ShareTicket};
 use blixard_api::{CreateShare, CreatedShare, Fault, FaultKind, NodeSharesView, ShareState, ShareView};
 use blixard_runtime::clock;
@@ -62,16 +65,6 @@ fn fault(error: ShareError) -> Fault {
     }
 }
 
-/// Returns the id of a new share. A retry gets the same id, so that it does not create a second share.
-pub(super) fn new_share_id(context: RequestContext) -> Result<ShareId, Fault> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|error| Fault::new(FaultKind::Internal, error))?;
-    let mut id = ShareId([0; 8]);
-    let of = context.id.map_or(random, |id| id.0);
-    blake3::Hasher::new().update(&of).update(&context.content.0).finalize_xof().fill(&mut id.0);
-    Ok(id)
-}
-
 pub(super) async fn create(
     State(server): State<Server>,
     Body(context, request): Body<CreateShare>,
@@ -81,7 +74,7 @@ pub(super) async fn create(
     }
     let id = new_share_id(context)?;
     let listing = {
-        let uploads = server.inner.uploads.lock().expect("no holder of this lock panics");
+        let uploads = server.inner.uploads.lock();
         uploads.get(&request.listing).map(|upload| Part { hash: request.listing, bytes: upload.blob.bytes })
     };
     let Some(listing) = listing else {
@@ -98,7 +91,7 @@ pub(super) async fn create(
     getrandom::fill(&mut secret).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
     let share = server.inner.shares.add(id, SecretHash::of(&secret), listing, expires_at).await.map_err(fault)?;
-    mark_used(&server, [Some(share.listing), share.content].into_iter().flatten().map(|part| part.hash));
+    server.inner.uploads.mark_used([Some(share.listing), share.content].into_iter().flatten().map(|part| part.hash));
     let object = format!("{id} bytes={} node={}", share.content.map_or(0, |content| content.bytes), server.inner.me);
     server.record(context.caller.0, AuditOperation::CreateShare, object);
     let ticket = ShareTicket { node: server.inner.transport.address(), secret, listing }.to_string();

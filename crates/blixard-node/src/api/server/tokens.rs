@@ -3,7 +3,10 @@
 use axum::extract::State;
 use blixard_core::{Change, Token, TokenId, UnixMs};
 
-use super::{Body, Freshness, Json, Path, RequestContext, Server};
+use super::body::Body;
+use super::request::{Freshness, Path, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use blixard_api::{CreateToken, CreatedToken, Fault, FaultKind, TokenView};
 use blixard_runtime::clock;
 use blixard_transport::{Ticket, TicketSecret};

@@ -7,10 +7,13 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use axum::extract::Request;
+use blixard_api::headers::TUNNEL_UPGRADE;
 use blixard_api::{Fault, FaultKind};
 use blixard_core::VmId;
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use blixard_transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
+use http::header;
 use hyper::upgrade::OnUpgrade;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -22,6 +25,11 @@ use crate::api::peer_socket;
 const TUNNELS_MAX: usize = 2048;
 /// Time from the end of a hypervisor's sockets until its guard has noticed its exit.
 const EXIT_TIME: Duration = Duration::from_millis(250);
+
+/// Returns true for a request that opens a tunnel.
+pub(super) fn is_tunnel(request: &Request) -> bool {
+    request.headers().get(header::UPGRADE).is_some_and(|value| value == TUNNEL_UPGRADE)
+}
 
 /// Tunnels of this node.
 pub(super) struct Tunnels {

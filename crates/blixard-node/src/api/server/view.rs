@@ -3,19 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use blixard_core::{
-    ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, UnixMs, Verdict, Vm, VmId, VmPhase,
+    ConfigFile, ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, UnixMs, Verdict, Vm, VmId, VmPhase,
 };
 
-use super::{NodeContacts, Server, peer_client};
+use super::liveness::NodeContacts;
+use super::peer_client::{self, STATUS_TIMEOUT};
+use super::state::{Server, endpoint_of};
 use blixard_api::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmOptionsView, VmView};
 use blixard_consensus::GroupView;
 use blixard_runtime::clock;
-
-/// Longest time that a status request waits for another node. After that, it is answered without that node.
-pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Most nodes that are named one by one when none of them can run a vm. For more nodes, the refusals are counted by
 /// category.
@@ -33,18 +31,6 @@ pub(super) struct GroupStatus {
 }
 
 impl Server {
-    /// Returns the view of the node that this one takes for the leader. Returns this node's own if there is no answer.
-    pub(super) async fn leader_view(&self) -> GroupView {
-        let own = self.inner.raft.view();
-        if let Some(leader) = own.leader.filter(|_| !own.is_leader())
-            && let Some(endpoint) = self.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint))
-            && let Ok(Ok(seen)) = tokio::time::timeout(STATUS_TIMEOUT, peer_client::group(self, endpoint)).await
-        {
-            return seen;
-        }
-        own
-    }
-
     pub(super) async fn group_status(&self) -> GroupStatus {
         let group = self.leader_view().await;
         if !group.is_leader() {
@@ -116,12 +102,22 @@ impl Server {
         Some(view)
     }
 
+    /// Returns the files of a vm, and whether their values have changed since it was created.
+    async fn config_file_views(&self, files: &[ConfigFile]) -> Vec<ConfigFileView> {
+        let mut views = Vec::new();
+        for ConfigFile { source, hash, .. } in files {
+            let now = self.inner.documents.hash(&source.document, &source.key).await.ok();
+            views.push(ConfigFileView { source: source.clone(), changed: now.map(|now| now != Some(*hash)) });
+        }
+        views
+    }
+
     /// Returns the live state of a VM, unless its node does not answer in time.
     async fn live_on(&self, node: NodeId, id: VmId, image: blixard_core::ImageId) -> Option<LiveView> {
         if node == self.inner.me {
             return Some(self.live(id, image).await);
         }
-        let endpoint = super::forward::endpoint_of(self, node).ok()?;
+        let endpoint = endpoint_of(self, node).ok()?;
         tokio::time::timeout(STATUS_TIMEOUT, peer_client::live(self, endpoint, id, image)).await.ok()?.ok()
     }
 
@@ -270,4 +266,43 @@ fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> String {
     kinds.sort_by_key(|(kind, count)| (std::cmp::Reverse(*count), kind.clone()));
     let words = kinds.iter().map(|(kind, count)| format!("{kind} ({count})"));
     format!("none of {} nodes can run it: {}", verdicts.len(), words.collect::<Vec<_>>().join("; "))
+}
+
+/// Describes how many more voters may fail before writes stop.
+pub(super) fn margin(voters: usize, reachable: Option<usize>, changing: bool) -> String {
+    let majority = voters / 2 + 1;
+    let Some(reachable) = reachable else {
+        return format!("no leader: nothing can be written until {majority} of the {voters} voters reach each other");
+    };
+    let seen = format!("{reachable} of {voters} voters reachable");
+    if changing {
+        // A majority of the previous voters may be needed as well, so the margin is unknown.
+        return format!("{seen}: the set of voters is changing");
+    }
+    match reachable.checked_sub(majority) {
+        None => format!("{seen}: nothing can be written until {majority} are"),
+        Some(0) if voters == 1 => format!("{seen}: its loss stops writes"),
+        Some(0) => format!("{seen}: one more loss stops writes"),
+        Some(1) => format!("{seen}: one loss is tolerated"),
+        Some(spare) => format!("{seen}: {spare} losses are tolerated"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::margin;
+
+    #[test]
+    fn the_margin_counts_the_voters_that_may_still_fail() {
+        assert_eq!(margin(3, Some(2), false), "2 of 3 voters reachable: one more loss stops writes");
+        assert_eq!(margin(3, Some(3), false), "3 of 3 voters reachable: one loss is tolerated");
+        assert_eq!(margin(5, Some(5), false), "5 of 5 voters reachable: 2 losses are tolerated");
+        assert_eq!(margin(1, Some(1), false), "1 of 1 voters reachable: its loss stops writes");
+        assert_eq!(margin(3, Some(1), false), "1 of 3 voters reachable: nothing can be written until 2 are");
+        assert_eq!(
+            margin(3, None, false),
+            "no leader: nothing can be written until 2 of the 3 voters reach each other"
+        );
+        assert_eq!(margin(3, Some(3), true), "3 of 3 voters reachable: the set of voters is changing");
+    }
 }

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use axum::body::Body as RawBody;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use blixard_core::{Answer, Change, DefineVm, FirstBoot, Verdict, Vm, VmChange, VmId, VmName, VmPhase, limits};
 use bytes::Bytes;
-use http::header;
 use tokio::sync::mpsc;
 
-use super::definitions::Labels;
+use super::body::Body;
 use super::outage::Source;
+use super::request::{Freshness, Path, Query, RequestContext};
+use super::response::{CHUNKS_WAITING_MAX, Json, streamed};
+use super::state::Server;
 use super::view::vm_views;
-use super::{Body, Freshness, Json, Path, Query, RequestContext, Server};
+use super::vm_lookup::{Labels, VmFreshness, deleted, find, look_up, no_such};
 use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
 
 /// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
@@ -22,51 +23,6 @@ const PROGRESS_EVERY: Duration = Duration::from_millis(250);
 /// Interval at which a watched vm is checked otherwise. Its node may stop responding without a change of the replicated
 /// state.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
-/// Most pieces of a log or watch that wait for a slow reader.
-pub(super) const CHUNKS_WAITING_MAX: usize = 16;
-
-pub(super) fn no_such(name: &VmName) -> Fault {
-    Fault::not_found(format!("there is no vm named {name}"))
-}
-
-/// Selects how current a read of VMs has to be.
-#[derive(Debug, Clone, Copy, schemars::JsonSchema, serde::Deserialize)]
-pub(super) struct VmFreshness {
-    /// True to read from the queried node without asking the leader. The response may be out of date.
-    #[serde(default)]
-    stale: bool,
-    /// True to read from the queried node only if it reaches no leader. The response then has the header
-    /// `x-blixard-stale`.
-    #[serde(default)]
-    or_stale: bool,
-}
-
-impl VmFreshness {
-    /// Waits until this node's state is as current as the caller asked for.
-    pub(super) async fn wait(self, server: &Server) -> Result<Source, Fault> {
-        if self.or_stale && !self.stale {
-            return server.read_or_fall_back().await;
-        }
-        server.read_barrier(Freshness { stale: self.stale }).await.map(|()| Source::AsRequested)
-    }
-}
-
-/// Returns the VM with this name: current as of this call or, without a leader, as this node last knew it.
-pub(super) async fn find(server: &Server, name: &VmName) -> Result<(Source, Vm), Fault> {
-    let source = server.read_or_fall_back().await?;
-    Ok((source, look_up(server, name, source)?))
-}
-
-pub(super) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
-    server.inner.raft.read(|state| state.vm_named(name).cloned()).ok_or_else(|| match source {
-        Source::AsRequested => no_such(name),
-        // The VM may exist, so this is not "not found".
-        Source::LastKnown(node) => Fault::new(
-            FaultKind::NoLeader,
-            format!("node {node} reaches no leader, and its last known state has no VM named {name}"),
-        ),
-    })
-}
 
 pub(super) async fn list(
     State(server): State<Server>,
@@ -88,10 +44,6 @@ pub(super) async fn show(
     let source = freshness.wait(&server).await?;
     let view = server.vm_view(look_up(&server, &name, source)?.id).await;
     Ok((source, Json(view.ok_or_else(deleted)?)))
-}
-
-pub(super) fn deleted() -> Fault {
-    Fault::not_found("the vm was deleted")
 }
 
 /// Creates a VM from the request of release 0.1.0. Its first-boot data is not checked, as in that release.
@@ -244,9 +196,4 @@ pub(super) async fn watch(State(server): State<Server>, Path(name): Path<VmName>
         }
     });
     Ok((source, streamed(lines, "application/x-ndjson")))
-}
-
-pub(super) fn streamed(pieces: mpsc::Receiver<std::io::Result<Bytes>>, content_type: &'static str) -> Response {
-    let pieces = futures::stream::unfold(pieces, |mut pieces| async move { Some((pieces.recv().await?, pieces)) });
-    ([(header::CONTENT_TYPE, content_type)], RawBody::from_stream(pieces)).into_response()
 }

@@ -1,0 +1,26 @@
+//! Bodies of responses: JSON, raw bytes and streams.
+
+use axum::body::Body as RawBody;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::header;
+use tokio::sync::mpsc;
+
+/// Content type of raw bytes.
+pub(super) const BYTES: &str = "application/octet-stream";
+/// Most pieces of a log or watch that wait for a slow reader.
+pub(super) const CHUNKS_WAITING_MAX: usize = 16;
+
+/// Response with a JSON body.
+pub(super) struct Json<T>(pub(super) T);
+
+impl<T: serde::Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        axum::Json(self.0).into_response()
+    }
+}
+
+pub(super) fn streamed(pieces: mpsc::Receiver<std::io::Result<Bytes>>, content_type: &'static str) -> Response {
+    let pieces = futures::stream::unfold(pieces, |mut pieces| async move { Some((pieces.recv().await?, pieces)) });
+    ([(header::CONTENT_TYPE, content_type)], RawBody::from_stream(pieces)).into_response()
+}

@@ -1,0 +1,92 @@
+//! Finds the VMs that a request names or selects, in a state that is as current as the caller asked for.
+
+use std::borrow::Cow;
+
+use blixard_core::{Vm, VmName};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Deserialize;
+
+use super::outage::Source;
+use super::request::Freshness;
+use super::state::Server;
+use blixard_api::{Fault, FaultKind, LabelFilter};
+
+pub(super) fn no_such(name: &VmName) -> Fault {
+    Fault::not_found(format!("there is no vm named {name}"))
+}
+
+pub(super) fn deleted() -> Fault {
+    Fault::not_found("the vm was deleted")
+}
+
+/// Selects how current a read of VMs has to be.
+#[derive(Debug, Clone, Copy, schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct VmFreshness {
+    /// True to read from the queried node without asking the leader. The response may be out of date.
+    #[serde(default)]
+    stale: bool,
+    /// True to read from the queried node only if it reaches no leader. The response then has the header
+    /// `x-blixard-stale`.
+    #[serde(default)]
+    or_stale: bool,
+}
+
+impl VmFreshness {
+    /// Waits until this node's state is as current as the caller asked for.
+    pub(super) async fn wait(self, server: &Server) -> Result<Source, Fault> {
+        if self.or_stale && !self.stale {
+            return server.read_or_fall_back().await;
+        }
+        server.read_barrier(Freshness { stale: self.stale }).await.map(|()| Source::AsRequested)
+    }
+}
+
+/// Returns the VM with this name: current as of this call or, without a leader, as this node last knew it.
+pub(super) async fn find(server: &Server, name: &VmName) -> Result<(Source, Vm), Fault> {
+    let source = server.read_or_fall_back().await?;
+    Ok((source, look_up(server, name, source)?))
+}
+
+pub(super) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
+    server.inner.raft.read(|state| state.vm_named(name).cloned()).ok_or_else(|| match source {
+        Source::AsRequested => no_such(name),
+        // The VM may exist, so this is not "not found".
+        Source::LastKnown(node) => Fault::new(
+            FaultKind::NoLeader,
+            format!("node {node} reaches no leader, and its last known state has no VM named {name}"),
+        ),
+    })
+}
+
+/// Filters of a list. The parameter `label` may be repeated.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "Vec<(String, String)>")]
+pub(super) struct Labels(Vec<LabelFilter>);
+
+impl Labels {
+    pub(super) fn select(&self, state: &blixard_core::State, vm: &Vm) -> bool {
+        self.0.is_empty() || LabelFilter::all_match(&self.0, &state.definition(vm).labels)
+    }
+}
+
+impl TryFrom<Vec<(String, String)>> for Labels {
+    type Error = String;
+
+    fn try_from(parameters: Vec<(String, String)>) -> Result<Self, String> {
+        let labels = parameters.iter().filter(|(name, _)| name == "label");
+        labels.map(|(_, filter)| filter.parse()).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl JsonSchema for Labels {
+    fn schema_name() -> Cow<'static, str> {
+        "Labels".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "properties": { "label": {
+            "description": "Only VMs with all these labels, each as `KEY=VALUE`, or as `KEY` for any value.",
+            "type": "array", "items": { "type": "string", "pattern": "^[^=]" },
+        } } })
+    }
+}
