@@ -4,7 +4,10 @@ use axum::extract::State;
 use blixard_api::{Fault, FaultKind, ReportLogin, RotationView, UnfinishedLoginView};
 use blixard_core::{Change, LoginSecret};
 
-use super::{Body, Freshness, Json, RequestContext, Server};
+use super::body::Body;
+use super::request::{Freshness, RequestContext};
+use super::response::Json;
+use super::state::Server;
 use crate::login_authority;
 
 pub(super) async fn show(State(server): State<Server>) -> Result<Json<RotationView>, Fault> {
