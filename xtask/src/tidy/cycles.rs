@@ -222,8 +222,9 @@ mod tests {
     #[test]
     fn paths_in_a_folder_close_cycles() {
         let cycle = "vms.rs:1: `super::state::Server` closes the import cycle vms -> state -> vms";
+        let longer = "vms.rs:3: `status()` closes the import cycle vms -> view -> state -> vms";
         for path in ["super::vms::Labels", "super::Labels", "crate::api::server::vms", "super::super::server::Labels"] {
-            check_line("state.rs", &format!("use {path};"), &[cycle]);
+            check_line("state.rs", &format!("use {path};"), &[cycle, longer]);
         }
 
         // Tests, and modules of the same name outside the folder, close no cycle.
