@@ -192,7 +192,10 @@ impl Client {
         let mut failures = 0;
         loop {
             match send().await {
-                Err(ClientError::Unreachable(error)) if error.is::<Busy>() && begin.elapsed() < BUSY_TIMEOUT => {
+                // A node that has just been busy still runs, even if it is too busy to answer the next dial.
+                Err(ClientError::Unreachable(error))
+                    if (error.is::<Busy>() || failures > 0) && begin.elapsed() < BUSY_TIMEOUT =>
+                {
                     self.prefer_next();
                     failures += 1;
                     let (min, max) = BUSY_WAITS;
@@ -393,6 +396,17 @@ mod tests {
         client.close().await;
         busy.close().await;
         free.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_node_that_was_busy_may_miss_a_dial() {
+        let client = client(open().await, Vec::new());
+        let (busy, silent) = (|| Err(unreachable(Busy(String::new()))), || Err(unreachable(anyhow!("no answer"))));
+        for (answers, succeeds) in [(vec![busy(), silent(), Ok(())], true), (vec![silent(), Ok(())], false)] {
+            let answers = std::sync::Mutex::new(answers.into_iter());
+            let send = || std::future::ready(answers.lock().unwrap().next().unwrap());
+            assert_eq!(client.retry_while_busy(send).await.is_ok(), succeeds);
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
