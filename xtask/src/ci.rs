@@ -136,6 +136,18 @@ const STAGES: &[&[Step]] = &[
         depth: Depth::Deep,
     }],
     &[Step {
+        name: "backups",
+        run: |_, _| scenarios::backups(),
+        advice: "run `cargo xtask backups`; it shows the check that fails, and the logs of the nodes and the S3 server",
+        depth: Depth::Deep,
+    }],
+    &[Step {
+        name: "replicas",
+        run: |_, _| scenarios::replicas(),
+        advice: "run `cargo xtask replicas`; it shows the check that fails, and the logs of the nodes",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "fuzzing",
         run: |_, _| fuzz::run(&fuzz::Request { target: None, seconds: fuzz::GATE_SECONDS, input: None }),
         advice: "run `cargo xtask fuzz TARGET --input FILE` with an input that is named above",

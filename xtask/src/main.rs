@@ -87,6 +87,10 @@ enum Task {
     Access,
     /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
     Ansible,
+    /// Test snapshots and backups with killed processes, full disks and an S3 server. Needs root.
+    Backups,
+    /// Test replicas and failovers with killed processes and full disks. Needs root.
+    Replicas,
     /// Run the commands of docs/tutorial.md on three hosts and a laptop, made of namespaces. Needs root and Debian.
     Tutorial {
         /// Package this build of blixard. Without it, a development build is made.
@@ -105,7 +109,8 @@ enum Task {
     /// missing tools.
     Ci {
         /// Also search for rare failures: hundreds of simulated clusters, all planted bugs, libFuzzer, schemathesis,
-        /// the package, the tutorial, an upgrade from each release, a Debian guest, Ansible, and long series of kills.
+        /// the package, the tutorial, an upgrade from each release, a Debian guest, Ansible, S3, and long series of
+        /// kills.
         #[arg(long)]
         deep: bool,
     },
@@ -132,6 +137,8 @@ fn main() -> ExitCode {
         Task::Boot => scenarios::boot(),
         Task::Access => scenarios::access(),
         Task::Ansible => scenarios::ansible(),
+        Task::Backups => scenarios::backups(),
+        Task::Replicas => scenarios::replicas(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),

@@ -78,6 +78,12 @@ pub enum Tool {
     Chromedriver,
     /// `ansible`: reads the inventory and reaches guests.
     Ansible,
+    /// `age`: decrypts backups without Blixard.
+    Age,
+    /// `restic` and `borg`: comparators of the benchmark `backup`.
+    Restic,
+    /// See [`Tool::Restic`].
+    Borg,
 }
 
 /// Tools for the task `guest`.
@@ -122,11 +128,15 @@ pub const SCENARIOS: &[Tool] =
     &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
 /// Tools for the task `ansible`.
 pub const ANSIBLE: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Ansible];
+/// Tools for the benchmark `backup`.
+pub const BACKUP_COMPARATORS: &[Tool] = &[Tool::Restic, Tool::Borg];
+/// Tools for the tasks `backups` and `replicas`.
+pub const BACKUPS: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Zstd, Tool::Age];
 /// Tools for the task `tutorial`.
 pub const TUTORIAL: &[Tool] =
     &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Nft, Tool::Gzip, Tool::Dpkg, Tool::Binutils];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, ANSIBLE, TUTORIAL];
+pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, ANSIBLE, BACKUPS, TUTORIAL];
 
 impl Tool {
     /// Returns the program's name on the PATH.
@@ -165,6 +175,9 @@ impl Tool {
             Self::Chromium => "chromium",
             Self::Chromedriver => "chromedriver",
             Self::Ansible => "ansible",
+            Self::Age => "age",
+            Self::Restic => "restic",
+            Self::Borg => "borg",
         }
     }
 
@@ -198,6 +211,10 @@ impl Tool {
             (Self::Xz, _) => "xz",
             (Self::Bzip2, _) => "bzip2",
             (Self::Zip, _) => "zip",
+            (Self::Age, _) => "age",
+            (Self::Restic, _) => "restic",
+            (Self::Borg, Arch) => "borg",
+            (Self::Borg, _) => "borgbackup",
             (Self::Ssh, Debian | Ubuntu | Alpine) => "openssh-client",
             (Self::Ssh, Fedora) => "openssh-clients",
             (Self::Ssh, Arch) => "openssh",

@@ -13,11 +13,13 @@ mod local;
 mod logins;
 mod monitoring;
 mod notifications;
+mod points;
 mod reach;
 mod recovery;
 mod relays;
 mod shares;
 mod stale;
+mod storage;
 mod transfers;
 
 use std::sync::{Arc, Mutex};

@@ -114,6 +114,9 @@ impl From<Rejection> for Fault {
             | Rejection::UnknownClient
             | Rejection::UnknownImage
             | Rejection::UnknownRecipient(_)
+            | Rejection::UnknownTarget(_)
+            | Rejection::UnknownVolume(_)
+            | Rejection::UnknownSnapshot { .. }
             | Rejection::UnknownVm => FaultKind::NotFound,
             Rejection::NotAllowed(_) => FaultKind::Forbidden,
             _ => FaultKind::Conflict,

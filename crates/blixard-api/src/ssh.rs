@@ -89,6 +89,16 @@ impl Key {
         Self::derive("blixard ssh authority 1", secret)
     }
 
+    /// Returns the key with this private number, if that is one.
+    pub fn from_private(number: &[u8; 32]) -> Option<Self> {
+        SigningKey::from_slice(number).ok().map(Self)
+    }
+
+    /// Returns the private number.
+    pub fn to_private(&self) -> [u8; 32] {
+        self.0.to_bytes().into()
+    }
+
     /// Derives the key with which a client logs in from a secret.
     pub fn of_client(secret: &[u8]) -> Self {
         Self::derive("blixard ssh key 1", secret)

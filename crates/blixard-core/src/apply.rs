@@ -18,9 +18,12 @@ mod level;
 mod logins;
 mod nodes;
 mod notifications;
+mod points;
 mod released;
+mod replicas;
 mod tokens;
 mod vms;
+mod volumes;
 
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
@@ -165,6 +168,22 @@ impl State {
             }
             Change::RotateLogins(secret) => self.rotate_logins(*secret),
             Change::ReportLogin { id, generation, is_exclusive } => self.report_login(*id, *generation, *is_exclusive),
+            Change::AddTarget { name, target } => self.add_target(name, target),
+            Change::RemoveTarget(name) => self.remove_target(name),
+            Change::AddJob { id, job } => self.add_job(*id, job),
+            Change::DefineVmFrom { vm, job, source, volumes } => self.define_vm_from(vm, *job, source, volumes, at),
+            Change::EndJob { id, node, job, result } => {
+                check_reporter(by, *node)?;
+                self.end_job(*id, *node, *job, result, at)
+            }
+            Change::DefineVolume { id, definition } => self.define_volume(*id, definition, at),
+            Change::DeleteVolume(id) => self.delete_volume(*id),
+            Change::SetReplicas { group, nodes } => self.set_replicas(*group, nodes),
+            Change::FailOver(failover) => self.fail_over(failover),
+            Change::ReportStorage { node, report } => {
+                check_reporter(by, *node)?;
+                self.report_storage(*node, report)
+            }
         }
     }
 

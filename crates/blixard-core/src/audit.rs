@@ -184,6 +184,16 @@ impl AuditEntry {
             [recipient, "added", ..] if recipient.starts_with("recipient=") => Some("add recipient"),
             [recipient, "removed"] if recipient.starts_with("recipient=") => Some("remove recipient"),
             ["logins", ..] => Some("rotate logins"),
+            [target, "added"] if target.starts_with("target=") => Some("add target"),
+            [target, "removed"] if target.starts_with("target=") => Some("remove target"),
+            ["snapshot", ..] => Some("create snapshot"),
+            ["backup", ..] => Some("create backup"),
+            ["delete", "snapshot", ..] => Some("delete snapshot"),
+            ["delete", "backup", ..] => Some("delete backup"),
+            ["volume", ..] => Some("define volume"),
+            ["delete", "volume", ..] => Some("delete volume"),
+            ["failover", ..] => Some("fail over"),
+            ["restore", ..] => Some("restore vm"),
             _ => None,
         };
         action.map_or_else(|| self.deed.to_string(), str::to_owned)

@@ -80,6 +80,8 @@ impl State {
             self.check_vm(vm)
         })?;
         self.check_disks()?;
+        self.check_points()?;
+        self.check_storage()?;
         self.check_neighbours()
     }
 

@@ -4,15 +4,18 @@
 //! node's log stores encoded commands, so the variants of feature level 1 never change, and new ones go to the end.
 #![allow(deprecated, reason = "logs have commands with deprecated forms")]
 
+mod requirements;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AuditOperation, BootMode, BootRecord, Client, ClientRole, ClusterId, ContentHash, DefineVm, Difference,
-    DiskId, DocumentsSecret, EndpointId, FeatureLevel, GuestReport, Image, ImageId, LogPosition, LoginSecret, Node,
-    NodeId, Note, Observed, PrefetchReason, Recipient, RecipientName, Rejection, RequestId, Revision, SecretHash,
-    Settings, Token, TokenId, UnixMs, VmChange, VmId, VmName,
+    Actor, AuditOperation, BackupTarget, BootMode, BootRecord, Client, ClusterId, ContentHash, DefineVm, Difference,
+    DiskId, DocumentsSecret, EndpointId, Failover, FeatureLevel, GuestReport, Image, ImageId, Job, JobResult,
+    LogPosition, LoginSecret, Node, NodeId, Note, Observed, PointId, PointVolume, PrefetchReason, Recipient,
+    RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash, Settings, StorageReport, TargetName,
+    Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
 };
 
 /// Identity of a request.
@@ -311,109 +314,75 @@ pub enum Change {
         /// True if the guest trusts no earlier secret.
         is_exclusive: bool,
     },
+    /// Adds a target for backups, or replaces its credentials.
+    AddTarget {
+        /// Its name.
+        name: TargetName,
+        /// The target.
+        target: BackupTarget,
+    },
+    /// Removes a target from the cluster. Its backups stay where they are.
+    RemoveTarget(TargetName),
+    /// Queues a job for the node of a VM.
+    AddJob {
+        /// The VM.
+        id: VmId,
+        /// The job.
+        job: Job,
+    },
+    /// Creates a VM, and queues the restore that makes its disk.
+    DefineVmFrom {
+        /// The new VM.
+        vm: Box<DefineVm>,
+        /// Id of the job.
+        job: PointId,
+        /// Origin of the disk.
+        source: RestoreSource,
+        /// Volumes of the origin. The VM gets a new one for each.
+        volumes: Vec<PointVolume>,
+    },
+    /// Reports the end of a job.
+    EndJob {
+        /// The VM.
+        id: VmId,
+        /// The node that reports.
+        node: NodeId,
+        /// Id of the job.
+        job: PointId,
+        /// Its result.
+        result: JobResult,
+    },
+    /// Creates a volume, or changes the one with this id.
+    DefineVolume {
+        /// The volume.
+        id: DiskId,
+        /// Its definition.
+        definition: VolumeDefinition,
+    },
+    /// Deletes a volume that no VM has, with its replicas.
+    DeleteVolume(DiskId),
+    /// Names all nodes that keep replicas of a VM or volume.
+    SetReplicas {
+        /// Id of the VM or volume.
+        group: DiskId,
+        /// The nodes.
+        nodes: BTreeSet<NodeId>,
+    },
+    /// Gives a VM or volume to the node of one of its replicas.
+    FailOver(Failover),
+    /// Reports on volumes or replicas.
+    ReportStorage {
+        /// The node that reports.
+        node: NodeId,
+        /// The report.
+        report: StorageReport,
+    },
 }
 
 impl Change {
     /// Returns the change that adds an image, with the lowest feature level that can express its boot mode.
     pub fn add_image(image: Image, mode: BootMode) -> Self {
         if mode == BootMode::default() { Self::AddImage(image) } else { Self::AddImageWithMode { image, mode } }
-    }
-
-    /// Returns the lowest feature level whose releases can read this change.
-    pub fn level(&self) -> FeatureLevel {
-        match self {
-            Self::InitCluster { .. }
-            | Self::ChangeSettings(_)
-            | Self::CreateToken(_)
-            | Self::RevokeToken(_)
-            | Self::AdmitNode { .. }
-            | Self::UpdateNode(_)
-            | Self::RemoveNode { .. }
-            | Self::GrantClient(_)
-            | Self::RevokeClient(_)
-            | Self::AddImage(_)
-            | Self::DeleteImage(_)
-            | Self::WantCopy { .. }
-            | Self::ReportCopy { .. }
-            | Self::CreateVm { .. }
-            | Self::StartVm(_)
-            | Self::StopVm { .. }
-            | Self::RestartVm { .. }
-            | Self::DeleteVm(_)
-            | Self::PlaceVm { .. }
-            | Self::ReportVm { .. }
-            | Self::ForgetVm { .. }
-            | Self::Note(_)
-            | Self::SetDocumentsSecret(_)
-            | Self::ReleaseCopy { .. }
-            | Self::RecordDeed { .. }
-            | Self::RecordBoot { .. }
-            | Self::Prefetch { .. }
-            | Self::EndPrefetch { .. }
-            | Self::Recover { .. } => FeatureLevel::FIRST,
-            Self::RaiseLevel { level } => FeatureLevel::SECOND.max(*level),
-            Self::AddImageWithMode { .. }
-            | Self::ChangeVm { .. }
-            | Self::ReportGuest { .. }
-            | Self::AddRecipient { .. }
-            | Self::RemoveRecipient(_)
-            | Self::ReportDelivery { .. }
-            | Self::ReportDisk { .. } => FeatureLevel::SECOND,
-            Self::DefineVm(_)
-            | Self::DeleteVmAt { .. }
-            | Self::ReportVmDisk { .. }
-            | Self::RotateLogins(_)
-            | Self::ReportLogin { .. } => FeatureLevel::THIRD,
-        }
-    }
-
-    /// Returns the least role of a client that may request this change. Returns `None` for decisions and reports, which
-    /// only nodes may propose.
-    pub fn least_role(&self) -> Option<ClientRole> {
-        match self {
-            Self::ChangeSettings(_)
-            | Self::CreateToken(_)
-            | Self::RevokeToken(_)
-            | Self::RemoveNode { .. }
-            | Self::GrantClient(_)
-            | Self::AddRecipient { .. }
-            | Self::RemoveRecipient(_)
-            | Self::RotateLogins(_)
-            | Self::ReportLogin { .. }
-            | Self::RevokeClient(_) => Some(ClientRole::Admin),
-            Self::AddImage(_)
-            | Self::DeleteImage(_)
-            | Self::CreateVm { .. }
-            | Self::StartVm(_)
-            | Self::StopVm { .. }
-            | Self::RestartVm { .. }
-            | Self::AddImageWithMode { .. }
-            | Self::ChangeVm { .. }
-            | Self::DefineVm(_)
-            | Self::DeleteVmAt { .. }
-            | Self::DeleteVm(_) => Some(ClientRole::Operator),
-            Self::InitCluster { .. }
-            | Self::AdmitNode { .. }
-            | Self::UpdateNode(_)
-            | Self::WantCopy { .. }
-            | Self::ReportCopy { .. }
-            | Self::PlaceVm { .. }
-            | Self::ReportVm { .. }
-            | Self::ForgetVm { .. }
-            | Self::Note(_)
-            | Self::SetDocumentsSecret(_)
-            | Self::ReleaseCopy { .. }
-            | Self::RecordDeed { .. }
-            | Self::RecordBoot { .. }
-            | Self::Prefetch { .. }
-            | Self::EndPrefetch { .. }
-            | Self::Recover { .. }
-            | Self::ReportGuest { .. }
-            | Self::ReportDelivery { .. }
-            | Self::ReportDisk { .. }
-            | Self::ReportVmDisk { .. }
-            | Self::RaiseLevel { .. } => None,
-        }
     }
 }
 

@@ -4,10 +4,12 @@
 //! `blixard apply`. It grows by optional fields. Writers leave out fields that have their default, so the encoding of a
 //! definition, and with it its revision, is the same in all releases.
 
+mod backup;
 pub(crate) mod check;
 mod compare;
 mod record;
 mod released;
+mod rpo;
 mod size;
 mod text;
 
@@ -19,11 +21,13 @@ use serde::{Deserialize, Serialize};
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
 use crate::{
     BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, NodeId, PublishedPort, RestartPolicy, Revision,
-    Strategy, VmId, VmName, limits,
+    Strategy, VmId, VmName, VolumeName, limits,
 };
+pub use backup::{BackupPolicy, Retention, Schedule};
 pub use compare::{Applies, Difference};
 pub use record::Definitions;
 pub(crate) use record::{Fields, Record, Stored};
+pub use rpo::Rpo;
 pub use size::Mebibytes;
 
 /// Definition of a VM.
@@ -84,6 +88,43 @@ pub struct VmDefinition {
     /// True to refuse the deletion of the VM.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protect: bool,
+    /// Scheduled backups.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backup: Option<BackupPolicy>,
+    /// Volumes that are attached. One that leaves this list is detached when the guest no longer has it mounted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::VOLUMES_PER_VM_MAX))]
+    pub volumes: Vec<VolumeName>,
+    /// Number of other nodes that keep a copy of its disk and volumes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(max = limits::REPLICAS_MAX))]
+    pub replicas: u8,
+    /// Age that these copies should not exceed, from `1s` to `24h`. Default: `30s`.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "String", regex(pattern = rpo::PATTERN))]
+    pub rpo: Rpo,
+}
+
+/// Definition of a volume: a disk for data that outlives the VMs which use it.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VolumeDefinition {
+    /// Name of the volume. It cannot change.
+    pub name: VolumeName,
+    /// Size of the volume. It cannot shrink.
+    pub size: Mebibytes,
+    /// Number of other nodes that keep a copy, also while no VM has the volume. A VM gets at least as many.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(max = limits::REPLICAS_MAX))]
+    pub replicas: u8,
+}
+
+impl VolumeDefinition {
+    /// Creates the definition of a volume without replicas.
+    pub fn new(name: VolumeName, size: Mebibytes) -> Self {
+        Self { name, size, replicas: 0 }
+    }
 }
 
 /// Disk of a VM.
@@ -193,6 +234,10 @@ impl VmDefinition {
             placement: PlacementRules::default(),
             restart: RestartPolicy::default(),
             protect: false,
+            backup: None,
+            volumes: Vec::new(),
+            replicas: 0,
+            rpo: Rpo::default(),
         }
     }
 
@@ -202,6 +247,17 @@ impl VmDefinition {
         let mut revision = Revision([0; 16]);
         blake3::Hasher::new().update(&json).finalize_xof().fill(&mut revision.0);
         revision
+    }
+
+    /// Returns the definition of a copy that runs beside this VM. It leaves out what two VMs cannot share, and the labels
+    /// by which Blixard's own commands own a VM.
+    pub fn cloned_as(&self, name: VmName) -> Self {
+        let mut clone =
+            Self { name, placement: PlacementRules::default(), protect: false, backup: None, ..self.clone() };
+        (clone.volumes, clone.replicas) = (Vec::new(), 0);
+        clone.network_cards.iter_mut().for_each(|card| card.publish.clear());
+        clone.labels.retain(|key, _| !key.starts_with("blixard."));
+        clone
     }
 
     /// Returns the processors and the memory.

@@ -10,7 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::definition::Record;
-use crate::{Capacity, Node, NodeId, PublishedPort, Resources, State, Strategy, Vm, VmDefinition, VmName};
+use crate::{Capacity, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName};
 
 /// One whole, for shares in millionths.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -183,6 +183,10 @@ impl<'a> Load<'a> {
         self.vms.push(state.definition(vm));
     }
 
+    pub(crate) fn used(&self) -> Resources {
+        self.used
+    }
+
     /// Returns the largest of the three shares that would be reserved, in millionths.
     fn fullness_ppm(&self, capacity: &Capacity, vm: &Vm) -> u64 {
         let used = self.used.plus(vm.reserved());
@@ -199,6 +203,36 @@ impl<'a> Load<'a> {
 }
 
 impl State {
+    /// Returns the sum of the resources that the VMs, volumes and replicas on a node take.
+    pub fn used_on(&self, node: NodeId) -> Resources {
+        self.vms_on(node).fold(self.storage_on(node), |sum, vm| sum.plus(vm.reserved()))
+    }
+
+    fn storage_on(&self, node: NodeId) -> Resources {
+        let here = self.storage_reservations().filter(|(on, _)| *on == node);
+        disk(here.fold(0, |sum, (_, mib)| sum.saturating_add(mib)))
+    }
+
+    /// Returns the size of a VM's volumes that a node would have to make or fetch, in MiB.
+    pub(crate) fn volumes_mib_for(&self, vm: &Vm, node: NodeId) -> u64 {
+        self.volumes_of(vm.id).filter(|(_, it)| it.node != Some(node)).map(|(_, it)| it.definition.size.0).sum()
+    }
+
+    /// Checks that a node has this much disk space left.
+    pub(crate) fn check_space(&self, node: NodeId, mib: u64) -> Result<(), Rejection> {
+        let Some(member) = self.nodes.get(&node).filter(|_| mib > 0) else { return Ok(()) };
+        check_resources(member.capacity.allocatable(), self.used_on(node), disk(mib))
+            .map_err(|reason| Rejection::DoesNotFit { node, reason: reason.to_string() })
+    }
+
+    /// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
+    /// failover overrides the placement rules.
+    pub(crate) fn can_take_over(&self, node: &Node, vm: &Vm) -> Result<(), RefusalReason> {
+        let definition = self.definition(vm);
+        self.neighbours(node, vm).try_for_each(|other| check_ports(&definition, &other))?;
+        check_resources(node.capacity.allocatable(), self.used_on(node.id), Resources { disk_mib: 0, ..vm.reserved() })
+    }
+
     /// Returns the load of each node, without the vm `excluded`.
     pub(crate) fn loads(&self, excluded: Option<&Vm>) -> BTreeMap<NodeId, Load<'_>> {
         let mut loads: BTreeMap<NodeId, Load<'_>> = self.nodes.keys().map(|id| (*id, Load::default())).collect();
@@ -207,12 +241,15 @@ impl State {
                 load.add(self, vm);
             }
         }
+        for (node, mib) in self.storage_reservations() {
+            loads.entry(node).and_modify(|load| load.used = load.used.plus(disk(mib)));
+        }
         loads
     }
 
     /// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
     pub(crate) fn can_carry(&self, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
-        let mut load = Load::default();
+        let mut load = Load { used: self.storage_on(node.id), vms: Vec::new() };
         self.vms_on(node.id).for_each(|placed| load.add(self, placed));
         self.fit(node, vm, &load, None)
     }
@@ -259,12 +296,18 @@ impl State {
             check_ports(&definition, other)?;
         }
         let holds_image = self.image_for(node, vm, is_reachable)?;
-        check_resources(node.capacity.allocatable(), load.used, vm.reserved())?;
+        let needs = vm.reserved().plus(disk(self.volumes_mib_for(vm, node.id)));
+        check_resources(node.capacity.allocatable(), load.used, needs)?;
         Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
     }
 
     /// Returns true if the node holds the vm's image, and false if it can fetch it. Refuses a node that can do neither.
-    fn image_for(&self, node: &Node, vm: &Vm, is_reachable: impl Fn(&NodeId) -> bool) -> Result<bool, RefusalReason> {
+    pub(crate) fn image_for(
+        &self,
+        node: &Node,
+        vm: &Vm,
+        is_reachable: impl Fn(&NodeId) -> bool,
+    ) -> Result<bool, RefusalReason> {
         let image = self.images.get(&vm.image()).ok_or(RefusalReason::ImageNowhere)?;
         if image.holders.contains(&node.id) {
             return Ok(true);
@@ -278,10 +321,18 @@ impl State {
     }
 }
 
+fn disk(disk_mib: u64) -> Resources {
+    Resources { disk_mib, ..Resources::default() }
+}
+
 fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
     if let Some(pinned) = vm.placement.node.filter(|pinned| *pinned != node.id) {
         return Err(RefusalReason::PinnedElsewhere { node: pinned });
     }
+    check_labels(vm, node)
+}
+
+pub(crate) fn check_labels(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
     match vm.placement.require.iter().find(|(key, wanted)| node.labels.get(*key) != Some(*wanted)) {
         Some((key, wanted)) => {
             let found = node.labels.get(key).cloned();

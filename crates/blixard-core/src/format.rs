@@ -73,6 +73,16 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.logins),
         decode: |state, json| from_json(json).map(|value| state.logins = value),
     },
+    Section {
+        name: "points",
+        encode: |state| unless_default(&state.points),
+        decode: |state, json| from_json(json).map(|value| state.points = value),
+    },
+    Section {
+        name: "storage",
+        encode: |state| unless_default(&state.storage),
+        decode: |state, json| from_json(json).map(|value| state.storage = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -11,7 +11,8 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, ClientRole, FeatureLevel, ImageId, ImageName, NodeId, RecipientName, Settings, TokenId, UnixMs, VmId, VmName,
+    Actor, ClientRole, FeatureLevel, ImageId, ImageName, JobTask, NodeId, RecipientName, Settings, StorageEvent,
+    TargetName, TokenId, UnixMs, VmId, VmName,
 };
 
 /// Event in the history of the cluster.
@@ -270,6 +271,29 @@ pub enum EventKind {
     },
     /// An admin has replaced the secret for logins to guests.
     LoginsRotated,
+    /// A target for backups was added, or got other credentials.
+    TargetAdded {
+        /// Its name.
+        name: TargetName,
+    },
+    /// A target for backups was removed.
+    TargetRemoved {
+        /// Its name.
+        name: TargetName,
+    },
+    /// A job of a VM has ended.
+    JobEnded {
+        /// The VM.
+        vm: VmName,
+        /// Its node.
+        node: NodeId,
+        /// The job.
+        task: JobTask,
+        /// Cause of its failure.
+        failure: Option<String>,
+    },
+    /// Something has happened to a volume or a replica.
+    Storage(StorageEvent),
 }
 
 /// Order of a user to a vm.
@@ -328,6 +352,10 @@ impl EventKind {
             Self::RecipientAdded { .. } => "recipient added",
             Self::RecipientRemoved { .. } => "recipient removed",
             Self::LoginsRotated => "logins rotated",
+            Self::TargetAdded { .. } => "target added",
+            Self::TargetRemoved { .. } => "target removed",
+            Self::JobEnded { task, failure, .. } => task.event_names()[usize::from(failure.is_some())],
+            Self::Storage(event) => event.name(),
         }
     }
 
@@ -344,7 +372,9 @@ impl EventKind {
             | Self::VmLost { vm, .. }
             | Self::VmChanged { vm, .. }
             | Self::VmRenamed { vm, .. }
+            | Self::JobEnded { vm, .. }
             | Self::VmDeleted { vm } => Some(vm),
+            Self::Storage(event) => event.of.vm(),
             _ => None,
         }
     }
@@ -386,7 +416,9 @@ impl EventKind {
             | Self::VmStopped { node, .. }
             | Self::VmFailed { node, .. }
             | Self::VmAdopted { node, .. }
+            | Self::JobEnded { node, .. }
             | Self::VmLost { node, .. } => Some(*node),
+            Self::Storage(event) => event.node,
             _ => None,
         }
     }

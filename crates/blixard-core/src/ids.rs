@@ -126,6 +126,10 @@ bytes_id!(
     DiskId, 16, "a disk id"
 );
 bytes_id!(
+    /// Identifies a snapshot or backup, and a job of a VM.
+    PointId, 8, "the id of a backup or snapshot"
+);
+bytes_id!(
     /// Identifies one request of one user. A command that arrives twice under the same id is applied once.
     RequestId, 16, "a request id"
 );

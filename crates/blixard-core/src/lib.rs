@@ -9,6 +9,8 @@
 mod access;
 mod apply;
 mod audit;
+mod backup_plan;
+mod backup_target;
 mod boot;
 mod cache;
 mod check;
@@ -19,6 +21,7 @@ mod copies;
 mod definition;
 mod definition_store;
 mod disk;
+mod disk_groups;
 mod document;
 mod fit;
 mod format;
@@ -35,13 +38,16 @@ mod names;
 mod node;
 mod notes;
 mod notification;
+mod point;
 mod prefetch;
 mod reconcile;
 mod recovery;
 mod rejection;
 mod renamed;
+mod replica_plan;
 mod schedule;
 mod state;
+mod storage;
 mod vm;
 mod vm_options;
 mod zones;
@@ -49,16 +55,18 @@ mod zones;
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
 pub use apply::DefinitionPlan;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
+pub use backup_target::BackupTarget;
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use definition::{
-    Applies, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot, Mebibytes, PlacementRules,
-    VmDefinition,
+    Applies, BackupPolicy, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot, Mebibytes,
+    PlacementRules, Retention, Rpo, Schedule, VmDefinition, VolumeDefinition,
 };
 pub use disk::Disk;
+pub use disk_groups::{DiskDuty, DiskGroup, GroupDisk};
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
     GuestPath, GuestPathError,
@@ -68,7 +76,7 @@ pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, ImageId, NodeId, ParseIdError, RequestId, Revision,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, ImageId, NodeId, ParseIdError, PointId, RequestId, Revision,
     SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
@@ -76,16 +84,23 @@ pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
-pub use names::NameError;
+pub use names::{NameError, TargetName, VolumeName};
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;
 pub use notification::{Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic};
+pub use point::{
+    Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point, PointLogin, PointVolume,
+    Points, RestoreSource, Snapshot, SnapshotName, VmPoints,
+};
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
 pub use reconcile::{Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use rejection::Rejection;
 pub use schedule::{NodeVerdict, Verdict};
 pub use state::State;
+pub use storage::{
+    Failover, GroupName, Promotion, Replica, Storage, StorageEvent, StorageEventKind, StorageReport, Volume,
+};
 pub use vm::{
     Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort, RestartPolicy, Seed, Strategy,
     Vm, VmName, VmPhase,

@@ -51,6 +51,25 @@ pub const RECIPIENT_URL_BYTES_MAX: usize = 2048;
 /// Notifications that wait for a recipient. A further one replaces the oldest.
 pub const NOTIFICATIONS_MAX: usize = 1000;
 
+/// Snapshots of one VM, and of all VMs together. Each takes about 200 bytes of the state.
+pub const SNAPSHOTS_PER_VM_MAX: usize = 64;
+/// See [`SNAPSHOTS_PER_VM_MAX`].
+pub const SNAPSHOTS_MAX: usize = 100_000;
+/// Jobs that wait for one VM.
+pub const JOBS_PER_VM_MAX: usize = 8;
+/// Results of jobs that are kept for one VM, so that each client that waits finds its own.
+pub const ENDED_JOBS_MAX: usize = JOBS_PER_VM_MAX;
+/// Volumes of one VM, and of the cluster.
+pub const VOLUMES_PER_VM_MAX: usize = 8;
+/// See [`VOLUMES_PER_VM_MAX`].
+pub const VOLUMES_MAX: usize = 10_000;
+/// Replicas of one VM or volume.
+pub const REPLICAS_MAX: usize = 3;
+/// Targets for backups.
+pub const TARGETS_MAX: usize = 64;
+/// Length of each value of a target, in bytes.
+pub const TARGET_TEXT_BYTES_MAX: usize = 512;
+
 /// Direct addresses of a node: those of its interfaces, IPv4 and IPv6.
 pub const ADDRESSES_MAX: usize = 16;
 /// Length of a relay's URL, in bytes.

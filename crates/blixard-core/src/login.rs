@@ -34,6 +34,21 @@ pub struct LoginGeneration {
     pub number: u64,
     /// The secret.
     pub secret: LoginSecret,
+    /// True if `secret` is the private key of one VM's authority. Points have this form, so that they reveal nothing
+    /// about other VMs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_key_of_vm: bool,
+}
+
+impl LoginGeneration {
+    pub(crate) fn new(number: u64, secret: LoginSecret) -> Self {
+        Self { number, secret, is_key_of_vm: false }
+    }
+
+    /// Returns this generation as the private key that follows from it for one VM.
+    pub fn with_key_of_vm(self, key: [u8; 32]) -> Self {
+        Self { secret: LoginSecret(key), is_key_of_vm: true, ..self }
+    }
 }
 
 /// Login secrets of a cluster.

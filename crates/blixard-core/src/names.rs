@@ -78,3 +78,12 @@ macro_rules! name_type {
     };
 }
 pub(crate) use name_type;
+
+name_type!(
+    /// Name of a target for backups: lower-case letters, digits and `-`, at most 63.
+    TargetName, "a target name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
+);
+name_type!(
+    /// Name of a volume: lower-case letters, digits and `-`. It has at most 36, like the serial number of a disk.
+    VolumeName, "a volume name", 36, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
+);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterId, ImageName, NodeId, RecipientName, Revision, TokenId, VmName};
+use crate::{ClusterId, ImageName, NodeId, RecipientName, Revision, TargetName, TokenId, VmName, VolumeName};
 
 /// Reason why a command was rejected, with advice for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -159,4 +159,18 @@ pub enum Rejection {
     /// The VM is protected against deletion.
     #[error("VM {0} is protected: `blixard vm set {0} --protect=off` allows its deletion")]
     VmProtected(VmName),
+    /// No target for backups has the name.
+    #[error("there is no target named {0}: see `blixard backup target list`")]
+    UnknownTarget(TargetName),
+    /// The VM has no such snapshot.
+    #[error("VM {vm} has no snapshot {snapshot}: see `blixard vm snapshot list {vm}`")]
+    UnknownSnapshot {
+        /// The VM.
+        vm: VmName,
+        /// Name or id of the snapshot.
+        snapshot: String,
+    },
+    /// No volume has the name.
+    #[error("there is no volume named {0}: see `blixard volume list`")]
+    UnknownVolume(VolumeName),
 }

@@ -130,7 +130,7 @@ impl State {
 
     /// Returns the vms to be placed, oldest first. The id decides ties.
     fn waiting(&self) -> Vec<&Vm> {
-        let is_waiting = |vm: &&Vm| vm.placement.is_none() && !vm.desired.deleting;
+        let is_waiting = |vm: &&Vm| vm.placement.is_none() && !vm.desired.deleting && !self.awaits_failover(vm);
         let mut waiting: Vec<&Vm> = self.vms.values().filter(is_waiting).collect();
         waiting.sort_by_key(|vm| (vm.created_at, vm.id));
         waiting
@@ -142,7 +142,7 @@ impl State {
         let strategy = self.definition(vm).placement.strategy;
         let cost = |(id, load): (&NodeId, &Load<'_>)| {
             let fit = self.fit(self.nodes.get(id)?, vm, load, Some(reachable)).ok()?;
-            Some((fit.cost(strategy), *id))
+            Some(((self.volumes_mib_for(vm, *id), fit.cost(strategy)), *id))
         };
         let (_, node) = loads.iter().filter_map(cost).min()?;
         loads.get_mut(&node)?.add(self, vm);
@@ -155,7 +155,7 @@ impl State {
         for (id, load) in loads {
             let Some(node) = self.nodes.get(id) else { continue };
             match self.fit(node, vm, load, Some(reachable)) {
-                Ok(fit) => ranking.fits.push((fit.cost(strategy), *id, fit)),
+                Ok(fit) => ranking.fits.push(((self.volumes_mib_for(vm, *id), fit.cost(strategy)), *id, fit)),
                 Err(reason) => {
                     ranking.refused.insert(*id, reason);
                 }
@@ -168,6 +168,7 @@ impl State {
 
 /// Nodes for a vm: those that can carry it, best first, and the reasons why the others cannot.
 struct Ranking {
-    fits: Vec<(u64, NodeId, Fit)>,
+    /// Each has the size of the volumes that would have to move there, and then the cost of its fit.
+    fits: Vec<((u64, u64), NodeId, Fit)>,
     refused: BTreeMap<NodeId, RefusalReason>,
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Audit, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret, EndpointId,
     FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node, NodeId,
-    Notifications, Outcome, Prefetch, RequestKey, Resources, Settings, Starts, Token, TokenId, Vm, VmId, VmName,
+    Notifications, Outcome, Points, Prefetch, RequestKey, Settings, Starts, Storage, Token, TokenId, Vm, VmId, VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -72,6 +72,12 @@ pub struct State {
     /// Secrets for logins to guests.
     #[serde(skip)]
     pub logins: Logins,
+    /// Snapshots, backups and their jobs.
+    #[serde(skip)]
+    pub points: Points,
+    /// Volumes and replicas.
+    #[serde(skip)]
+    pub storage: Storage,
 }
 
 impl State {
@@ -93,11 +99,6 @@ impl State {
     /// Returns the vms placed on a node.
     pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         self.vms.values().filter(move |vm| vm.placement.is_some_and(|placement| placement.node == node))
-    }
-
-    /// Returns the sum of the resources that the vms placed on a node take.
-    pub fn used_on(&self, node: NodeId) -> Resources {
-        self.vms_on(node).fold(Resources::default(), |sum, vm| sum.plus(vm.reserved()))
     }
 
     /// Returns the vms that pin an image.

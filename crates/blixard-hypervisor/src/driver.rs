@@ -7,9 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::guest::{GuestFacts, TunnelEnd};
-use crate::launch::Launch;
+use crate::launch::{Launch, Volume};
 use crate::log::{LogChunk, LogPosition, LogSpan};
 use crate::observed::{Halt, ObservedVm};
+use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::released;
 use crate::spec::{PortForward, SpecError};
 
@@ -70,6 +71,84 @@ pub trait Driver: Send + Sync {
     /// [`Disk::may_create`](crate::Disk::may_create).
     fn has_disk(&self, _vm: &str) -> bool {
         false
+    }
+
+    /// Creates the empty file of a volume, unless it has one.
+    fn create_volume(&self, _volume: &Volume) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Gives a running guest these volumes in these sizes, and leaves its others. Does nothing for what already holds.
+    fn plug_volumes(&self, _vm: &str, _volumes: &[Volume]) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Returns the paths at which a guest has a volume mounted, or none if it has the volume and no agent that tells.
+    fn volume_mounts(&self, _vm: &str, _volume: &str) -> Result<Option<Vec<String>>, GuestError> {
+        Ok(Some(Vec::new()))
+    }
+
+    /// Takes a volume from a guest, even while it is mounted. Succeeds if no guest of the VM has it.
+    fn unplug_volume(&self, _vm: &str, _volume: &str) -> Result<(), GuestError> {
+        Ok(())
+    }
+
+    /// Passes the pieces of a point of the VM to `sink`, and ends at its first error. The pieces are valid only if the
+    /// call succeeds. A running guest continues meanwhile; the start of a stopped one waits. The image must be complete.
+    /// Only one call at a time may read a VM for one receiver.
+    fn read_point(
+        &self,
+        _launch: &Launch,
+        _tracking: Option<&Tracking>,
+        _sink: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<GuestActivity, GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Reads a point of a volume or replica like [`read_point`](Driver::read_point).
+    fn read_stored(
+        &self,
+        _disk: &StoredDisk,
+        _tracking: Option<&Tracking>,
+        _sink: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Writes pieces of content to a replica, and flushes them. Creates a missing file.
+    fn write_stored(
+        &self,
+        _disk: &StoredDisk,
+        _content: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Turns the folder of a replica into that of a volume, or into that of this VM, which then counts as stopped. A
+    /// folder that is in the way goes to [`Place::SetAside`](crate::Place::SetAside).
+    fn promote(&self, _id: &str, _vm: Option<&Launch>) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Returns an upper bound of the bytes that a running guest has written since a receiver's point, if it has a record.
+    fn changed_bytes(&self, _vm: &str, _receiver: &str, _mark: &str) -> Option<u64> {
+        None
+    }
+
+    /// Frees what [`read_point`](Driver::read_point) of an earlier process has left in a running hypervisor.
+    fn end_point(&self, _vm: &str) -> Result<(), GuestError> {
+        Ok(())
+    }
+
+    /// Replaces the disks and the UEFI variables of a stopped VM by a point. Changes nothing before it has all pieces, and
+    /// never a volume that the point lacks. A VM without files on this host then counts as stopped in the epoch and run
+    /// of `launch`.
+    fn restore_point(
+        &self,
+        _launch: &Launch,
+        _pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
     }
 
     /// Asks the guest to shut down, and forces it off after `timeout`. Returns when the guard has accepted the order;

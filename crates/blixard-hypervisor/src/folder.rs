@@ -3,7 +3,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -34,6 +34,12 @@ pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
 pub(crate) const VARIABLES_FILE: &str = "uefi-vars.fd";
 pub(crate) const MACHINE_FILE: &str = "machine.json";
+/// Empty file that exists while the guest's file systems may be frozen.
+pub(crate) const FROZEN_FILE: &str = "frozen";
+/// Empty file that exists while the hypervisor may hold parts of a point.
+pub(crate) const POINT_FILE: &str = "point";
+/// Socket at which QEMU exports the disks of points.
+pub(crate) const POINT_SOCKET: &str = "point.sock";
 const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
@@ -220,6 +226,9 @@ impl Folder {
             HALT_FILE,
             PLAN_FILE,
             MACHINE_FILE,
+            FROZEN_FILE,
+            POINT_FILE,
+            POINT_SOCKET,
             CONTROL_SOCKET,
             CONSOLE_SOCKET,
             MONITOR_SOCKET,
@@ -285,6 +294,15 @@ impl Folder {
         nix::sys::socket::connect(std::os::fd::AsRawFd::as_raw_fd(&stream), &address)?;
         stream.set_write_timeout(None)?;
         Ok(stream)
+    }
+
+    /// Listens on a socket in the folder, in place of an earlier one of that name.
+    pub(crate) fn listen(&self, socket: &str) -> io::Result<UnixListener> {
+        let dir = File::open(&self.path)?;
+        let path = format!("/proc/self/fd/{}/{socket}", std::os::fd::AsRawFd::as_raw_fd(&dir));
+        // If the file remains, the bind reports that.
+        let _ = fs::remove_file(&path);
+        UnixListener::bind(path)
     }
 
     /// Creates the file for the guard's standard error, which stays empty unless the guard panics.

@@ -9,6 +9,9 @@ use crate::spec::{
 
 /// Maximum number of disks. The folder of a VM has a file name for one.
 pub(crate) const DISKS_MAX: usize = 1;
+/// Maximum number of volumes, and the length of their serial numbers.
+pub(crate) const VOLUMES_MAX: usize = 8;
+const SERIAL_CHARS_MAX: usize = 36;
 
 /// Complete description of one run of a VM.
 ///
@@ -37,6 +40,8 @@ pub struct Launch {
     pub uefi: bool,
     /// The VM's own disks, in the order in which the guest names them. Drivers support at most one.
     pub disks: Vec<Disk>,
+    /// Volumes, whose files must exist.
+    pub volumes: Vec<Volume>,
     /// Image in the CD drive. It must be complete, and the VM needs a disk without a base.
     pub cdrom: Option<BaseDisk>,
     /// Network cards, in the order in which the guest names them. Drivers support exactly one.
@@ -77,6 +82,18 @@ pub struct Disk {
     pub may_create: bool,
 }
 
+/// SCSI disk with a folder of its own, which a running guest can get and lose.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Volume {
+    /// Its id, also the name of its folder: 1 to 64 of `0-9`, `a-f` and `-`.
+    pub id: String,
+    /// Serial number that the guest reads: 1 to 36 of `0-9`, `a-z` and `-`.
+    pub serial: String,
+    /// Size in bytes. It can grow, but not shrink.
+    pub bytes: u64,
+}
+
 /// Network card of a guest, behind a NAT of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -101,6 +118,7 @@ impl Launch {
             kernel: None,
             uefi: false,
             disks: vec![],
+            volumes: vec![],
             cdrom: None,
             network_cards: vec![],
             screen: false,
@@ -133,7 +151,9 @@ impl Launch {
         ensure(self.network_cards.len() == 1, "network_cards", || {
             format!("a VM needs exactly 1 network card, and this one has {}", self.network_cards.len())
         })?;
+        ensure(self.volumes.len() <= VOLUMES_MAX, "volumes", || format!("a VM can have {VOLUMES_MAX}"))?;
         self.disks.iter().try_for_each(Disk::validate)?;
+        self.volumes.iter().try_for_each(Volume::validate)?;
         self.network_cards.iter().try_for_each(NetworkCard::validate)?;
 
         self.validate_boot()?;
@@ -198,6 +218,21 @@ impl Disk {
             }),
             None => ensure(self.base.is_some(), "disk_bytes", || "a disk without a base needs a size".into()),
         }
+    }
+}
+
+impl Volume {
+    /// Describes a volume.
+    pub fn new(id: impl Into<String>, serial: impl Into<String>, bytes: u64) -> Self {
+        Self { id: id.into(), serial: serial.into(), bytes }
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), SpecError> {
+        let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+        let is_serial = (1..=SERIAL_CHARS_MAX).contains(&self.serial.len()) && self.serial.chars().all(is_allowed);
+        ensure(is_vm_id(&self.id) && is_serial && (1..=DISK_BYTES_MAX).contains(&self.bytes), "volumes", || {
+            format!("{self:?} has an invalid id, serial number or size")
+        })
     }
 }
 
@@ -271,6 +306,8 @@ pub(crate) mod tests {
         refused("disks", |launch| launch.disks = vec![Disk::new(None, Some(512)); 2]);
         refused("disk_bytes", |launch| launch.disks = vec![Disk::new(None, Some(0))]);
         refused("disk_bytes", |launch| launch.disks = vec![Disk::new(None, None)]);
+        refused("volumes", |launch| launch.volumes = vec![Volume::new("../a", "data", 512)]);
+        refused("volumes", |launch| launch.volumes = vec![Volume::new("a", "data,lun=1", 512)]);
         refused("boot", |launch| launch.kernel = None);
         refused("boot", |launch| launch.disks = over(image("relative.img")));
         refused("boot", |launch| launch.disks = over(BaseDisk { lazy, ..image("/image") }));

@@ -10,6 +10,8 @@
 //!
 //! - [`Driver::start`], [`stop`](Driver::stop), [`kill`](Driver::kill) and [`remove`](Driver::remove) change vms.
 //! - [`settle`](Driver::settle) switches a guest from the image server to the image file, once the file is complete.
+//! - [`read_point`](Driver::read_point) and [`restore_point`](Driver::restore_point) copy and replace a VM's disks.
+//! - Volumes and replicas have folders of their own: see [`Place`].
 //! - [`list`](Driver::list) returns the state of all vms, and [`wait_change`](Driver::wait_change) blocks until it may
 //!   have changed.
 //!
@@ -50,6 +52,8 @@
 //! | `control.sock`, `console.sock` | guard | its listening sockets |
 //! | `monitor.sock`, `agent.sock` | guard | listening sockets that it passes to the hypervisor |
 //! | `uefi-vars.fd` | driver, then the guest | variables of the UEFI firmware |
+//! | `point`, `point.sock`, `frozen` | driver | nothing; they exist while a point is read, and while the guest may be frozen for it |
+//! | `restored.qcow2` | driver | the disk that a restore is writing |
 //! | `lock` | guard | a file lock held while the guard lives: a vm never has two guards |
 //! | `guard.stderr` | guard | panic messages, otherwise empty |
 //!
@@ -87,9 +91,11 @@ mod host;
 mod identity;
 mod launch;
 mod log;
+mod nbd;
 mod observe;
 mod observed;
 mod order;
+mod point;
 mod process;
 mod qemu;
 mod qmp;
@@ -99,7 +105,8 @@ mod seed;
 mod spec;
 
 pub use disk::{
-    BootNeeds, DiskFacts, InspectError, KernelFormat, inspect_boot, inspect_disk, inspect_kernel, unpack_disk,
+    BootNeeds, DiskFacts, InspectError, KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, raw_image,
+    unpack_disk,
 };
 pub use driver::{
     Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
@@ -108,9 +115,10 @@ pub use driver::{
 pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
 pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
-pub use launch::{Disk, Kernel, Launch, NetworkCard};
+pub use launch::{Disk, Kernel, Launch, NetworkCard, Volume};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
+pub use point::{CHUNK_BYTES, GuestActivity, Piece, Place, StoredDisk, Tracking};
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};
 pub use spec::{

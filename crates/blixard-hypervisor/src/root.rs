@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::folder::Folder;
+use crate::point::Place;
 use crate::spec::is_vm_id;
 
 /// Prefix of folders that are being deleted. A folder is renamed first, so that no half-deleted vm is ever visible.
@@ -41,6 +42,12 @@ impl Root {
     /// Returns a vm's folder, which need not exist; none for an invalid id.
     pub(crate) fn folder(&self, vm: &str) -> Option<Folder> {
         is_vm_id(vm).then(|| Folder::new(self.path.join(vm)))
+    }
+
+    /// Returns the folder of a volume or replica, which need not exist.
+    pub(crate) fn stored(&self, place: Place, id: &str) -> io::Result<Folder> {
+        let folder = is_vm_id(id).then(|| Folder::new(place.folder(&self.path).join(id)));
+        folder.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the id of the disk is invalid"))
     }
 
     /// Returns the ids of all vms that have a folder, sorted.

@@ -23,6 +23,8 @@ mod node;
 mod notify;
 #[doc(hidden)]
 pub mod outbound;
+mod points;
+mod replicas;
 pub mod shares;
 mod transfers;
 

@@ -1,7 +1,7 @@
 //! Keys that sign logins to guests. Each VM has its own, which follows from a login secret and the VM's id.
 
 use blixard_api::ssh;
-use blixard_core::{LoginGeneration, State, Vm, VmId};
+use blixard_core::{LoginGeneration, PointLogin, State, Vm, VmId};
 
 /// Returns the secret that signs logins to a VM's guest, unless its user has turned them off.
 pub(crate) fn trusted(state: &State, vm: &Vm) -> Option<LoginGeneration> {
@@ -10,7 +10,22 @@ pub(crate) fn trusted(state: &State, vm: &Vm) -> Option<LoginGeneration> {
 
 /// Returns the private key of a VM's authority.
 pub(crate) fn key(login: LoginGeneration, vm: VmId) -> ssh::Key {
-    ssh::Key::of_authority(&[&login.secret.0[..], &vm.0].concat())
+    let given = Some(&login.secret.0).filter(|_| login.is_key_of_vm).and_then(ssh::Key::from_private);
+    given.unwrap_or_else(|| ssh::Key::of_authority(&[&login.secret.0[..], &vm.0].concat()))
+}
+
+/// Returns the authority of a VM's guest in the form that a point stores.
+pub(crate) fn for_point(state: &State, vm: &Vm) -> Option<PointLogin> {
+    let login = trusted(state, vm)?;
+    let is_exclusive = !state.logins.unfinished.contains_key(&vm.id);
+    Some(PointLogin::new(login.with_key_of_vm(key(login, vm.id).to_private()), is_exclusive))
+}
+
+/// Returns the authority of a point as the cluster's current secret, if it follows from that.
+pub(crate) fn from_point(state: &State, vm: VmId, stored: PointLogin) -> PointLogin {
+    let current =
+        state.current_login().filter(|current| key(*current, vm).public_key() == key(stored.trusted, vm).public_key());
+    PointLogin::new(current.unwrap_or(stored.trusted), stored.is_exclusive)
 }
 
 /// Returns the public key as it stands in the guest's `authorized_keys`.

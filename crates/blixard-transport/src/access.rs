@@ -121,7 +121,8 @@ impl AccessList {
                 | Protocol::Hop
                 | Protocol::Blobs
                 | Protocol::Documents
-                | Protocol::Values,
+                | Protocol::Values
+                | Protocol::Replicas,
             ) => (!self.is_member(key)).then_some("this key is not a member of the cluster"),
             Some(Protocol::Api) => self.role(key).is_none().then_some("this client key is not known to the cluster"),
             None => Some("unknown protocol"),
@@ -221,8 +222,15 @@ mod tests {
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);
         let allowed = |key: &EndpointId, protocol: Protocol| access.refuse(key, protocol.alpn()).is_none();
-        let for_members =
-            [Protocol::Raft, Protocol::Peer, Protocol::Hop, Protocol::Blobs, Protocol::Documents, Protocol::Values];
+        let for_members = [
+            Protocol::Raft,
+            Protocol::Peer,
+            Protocol::Hop,
+            Protocol::Blobs,
+            Protocol::Documents,
+            Protocol::Values,
+            Protocol::Replicas,
+        ];
         for protocol in for_members {
             assert!(allowed(&member, protocol) && !allowed(&client, protocol) && !allowed(&unknown_key, protocol));
         }

@@ -63,7 +63,8 @@ impl ConnectionSlots {
             | Protocol::Hop
             | Protocol::Blobs
             | Protocol::Documents
-            | Protocol::Values => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
+            | Protocol::Values
+            | Protocol::Replicas => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
         };
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let of = (protocol, key, all_max < usize::MAX);

@@ -28,6 +28,8 @@ pub enum Protocol {
     /// Content of images that this cluster publishes, for peers that have the ticket of its catalog. Open to
     /// unknown peers, which first send the secret of the ticket.
     Published,
+    /// Points and snapshots for replicas, between members.
+    Replicas,
 }
 
 impl Protocol {
@@ -45,6 +47,7 @@ impl Protocol {
             Self::Values => b"blixard/values/1",
             Self::SharedDocuments => b"blixard/documents/1",
             Self::Published => b"blixard/images/1",
+            Self::Replicas => b"blixard/replicas/1",
         }
     }
 
@@ -62,16 +65,17 @@ impl Protocol {
             Self::Values => "values",
             Self::SharedDocuments => "shared_documents",
             Self::Published => "published",
+            Self::Replicas => "replicas",
         }
     }
 
     /// Returns true when the accepting side sends large amounts of data that are not urgent.
     pub(super) fn is_bulk(self) -> bool {
-        matches!(self, Self::Blobs | Self::Share | Self::Published)
+        matches!(self, Self::Blobs | Self::Share | Self::Published | Self::Replicas)
     }
 
     pub(super) fn of_alpn(alpn: &[u8]) -> Option<Self> {
-        let members = [Self::Raft, Self::Peer, Self::Hop, Self::Blobs, Self::Documents, Self::Values];
+        let members = [Self::Raft, Self::Peer, Self::Hop, Self::Blobs, Self::Documents, Self::Values, Self::Replicas];
         let mut all =
             members.into_iter().chain([Self::Api, Self::Join, Self::Share, Self::SharedDocuments, Self::Published]);
         all.find(|protocol| protocol.alpn() == alpn)

@@ -89,9 +89,13 @@ fn raise_limits(connection: &Connection, protocol: Protocol) {
     let receive_bytes_max = match protocol {
         Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published => return,
         Protocol::Api => CLIENT_RECEIVE_BYTES_MAX,
-        Protocol::Raft | Protocol::Peer | Protocol::Hop | Protocol::Blobs | Protocol::Documents | Protocol::Values => {
-            RECEIVE_BYTES_MAX
-        }
+        Protocol::Raft
+        | Protocol::Peer
+        | Protocol::Hop
+        | Protocol::Blobs
+        | Protocol::Documents
+        | Protocol::Values
+        | Protocol::Replicas => RECEIVE_BYTES_MAX,
     };
     connection.set_receive_window(VarInt::from_u32(receive_bytes_max));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));

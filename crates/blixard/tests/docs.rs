@@ -19,7 +19,7 @@ const OTHER_VARIABLES: &[&str] = &[
     "BLIXARD_STATE_DIR",
 ];
 /// Commands that end at once without contacting a node.
-const COMMANDS_WITHOUT_NODE: &[&str] = &["api", "completions", "context", "fetch"];
+const COMMANDS_WITHOUT_NODE: &[&str] = &["api", "backup extract", "completions", "context", "fetch"];
 /// Variables that only the project's tests read.
 const TEST_VARIABLES: &[&str] = &[
     "BLIXARD_BLESS",
@@ -189,7 +189,8 @@ fn usage_error(command: &CommandLine) -> Option<String> {
         if let Some(at) = arguments.iter().position(|word| word == "--addr" || word == "--context") {
             arguments.drain(at..=at + 1);
         }
-        if !verb.is_some_and(|verb| COMMANDS_WITHOUT_NODE.contains(&verb.as_str())) {
+        let verbs = command.words.iter().skip_while(|word| Some(*word) != verb).cloned().collect::<Vec<_>>().join(" ");
+        if !COMMANDS_WITHOUT_NODE.iter().any(|known| verbs.starts_with(known)) {
             arguments.extend(["--addr".to_owned(), "nowhere".to_owned()]);
         }
         arguments.extend(for_guest);

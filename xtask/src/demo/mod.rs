@@ -1,15 +1,17 @@
 //! `cargo xtask demo`: shows the features of Blixard in a minute or two, and checks each of them.
 //!
-//! Three nodes on this machine form a cluster, an image is replicated, a vm boots, commands run in guests, and nodes
-//! are killed. A fourth node joins and boots a vm from an image that is still being fetched. Then three nodes fetch
-//! that image at once. At the end the cluster is shut down and its files are removed. Each step is printed after its
-//! check. The first failure ends the demo and prints the ends of all logs. `steps` and `replication` contain the steps,
-//! `progress` prints them, and [`crate::cluster`] runs the nodes and cleans up.
+//! Three nodes on this machine form a cluster, an image is replicated, a vm boots, commands run in guests, a snapshot
+//! brings back an erased disk, and nodes are killed. A fourth node joins and boots a vm from an image that is still
+//! being fetched. Then three nodes fetch that image at once. At the end the cluster is shut down and its files are
+//! removed. Each step is printed after its check. The first failure ends the demo and prints the ends of all logs.
+//! `steps`, `snapshots` and `replication` contain the steps, `progress` prints them, and [`crate::cluster`] runs the
+//! nodes and cleans up.
 
 mod dashboard;
 mod guest_vm;
 mod progress;
 mod replication;
+mod snapshots;
 mod steps;
 
 use crate::cluster::{self, Cluster, Profile};
@@ -35,6 +37,7 @@ pub fn run(keep: bool) -> Result<()> {
             return Ok(Some(vm));
         }
         steps::use_guests(&mut cluster, &mut progress, &vm)?;
+        snapshots::run(&mut cluster, &mut progress)?;
         steps::crashes(&mut cluster, &mut progress, &vm)?;
         replication::run(&mut cluster, &mut progress)?;
         steps::end(&mut cluster, &mut progress, &vm)?;

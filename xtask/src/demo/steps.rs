@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Instant;
 
 pub(super) const FIRST_NODE: u64 = 1;
-const IMAGE: &str = "tiny";
+pub(super) const IMAGE: &str = "tiny";
 /// Names of the main vm, and of the vm that is created while a node is down.
 const WEB: &str = "web";
 const SPARE: &str = "spare";

@@ -53,14 +53,17 @@ pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
     // The kernel opens the console for init before /dev is mounted.
     tree.insert("dev/console".to_owned(), Entry::Device { major: 5, minor: 1 });
     add_busybox(&mut tree, busybox)?;
-    let mut order = String::new();
+    let (mut order, mut load_volumes) = (String::new(), String::from("#!/bin/sh\n"));
     for module in modules {
-        order.push_str(&module.file_name);
-        order.push('\n');
+        match module.is_for_volumes {
+            true => load_volumes += &format!("insmod /lib/modules/{}\n", module.file_name),
+            false => order += &format!("{}\n", module.file_name),
+        }
         let file = Entry::File { mode: 0o644, contents: module.contents.clone() };
         tree.insert(format!("lib/modules/{}", module.file_name), file);
     }
     tree.insert("lib/modules/order".to_owned(), Entry::File { mode: 0o644, contents: order.into_bytes() });
+    tree.insert("bin/load-volumes".to_owned(), Entry::File { mode: 0o755, contents: load_volumes.into_bytes() });
     cpio::archive(&tree)
 }
 

@@ -29,6 +29,9 @@ const REQUIRED: &[&str] = &[
 /// sockets for udhcpc, and IPv6.
 const OPTIONAL: &[&str] = &["nls_ascii", "nls_utf8", "nls_iso8859_1", "isofs", "af_packet", "ipv6"];
 
+/// Modules for volumes. The guest loads them only when a test runs `load-volumes`, because they slow each boot down.
+const FOR_VOLUMES: &[&str] = &["virtio_scsi", "sd_mod"];
+
 /// A module with its file name in the guest and its uncompressed content.
 #[derive(Debug)]
 pub(super) struct Module {
@@ -36,6 +39,8 @@ pub(super) struct Module {
     pub(super) file_name: String,
     /// Content of the ELF file.
     pub(super) contents: Vec<u8>,
+    /// True if the guest does not load it at its boot.
+    pub(super) is_for_volumes: bool,
 }
 
 /// Returns the modules below `folder` (`lib/modules/<release>`) that the guest loads, each after its dependencies.
@@ -53,6 +58,11 @@ pub(super) fn collect(folder: &Path, busybox: &Path) -> Result<Vec<Module>> {
     for name in OPTIONAL.iter().filter(|&&name| files.contains_key(name)) {
         loading.add(name)?;
     }
+    let at_boot = loading.modules.len();
+    for name in FOR_VOLUMES {
+        loading.add(name)?;
+    }
+    loading.modules[at_boot..].iter_mut().for_each(|module| module.is_for_volumes = true);
     Ok(loading.modules)
 }
 
@@ -90,7 +100,7 @@ impl Loading<'_> {
         for dependency in dependencies(&contents) {
             self.add(&dependency)?;
         }
-        self.modules.push(Module { file_name: format!("{name}.ko"), contents });
+        self.modules.push(Module { file_name: format!("{name}.ko"), contents, is_for_volumes: false });
         self.state.insert(name.to_owned(), State::Done);
         Ok(())
     }
@@ -161,7 +171,11 @@ mod tests {
             fs::write(drivers.join(format!("{name}.ko")), module(depends)).unwrap();
         }
         let is_module = |name: &str| modules.iter().any(|(module, _)| module.replace('-', "_") == name);
-        let built_in = REQUIRED.iter().filter(|name| !is_module(name)).map(|name| format!("kernel/x/{name}.ko\n"));
+        let built_in = REQUIRED
+            .iter()
+            .chain(FOR_VOLUMES)
+            .filter(|name| !is_module(name))
+            .map(|name| format!("kernel/x/{name}.ko\n"));
         fs::write(folder.path().join("modules.builtin"), built_in.collect::<String>()).unwrap();
         folder
     }

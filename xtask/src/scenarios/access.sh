@@ -107,4 +107,47 @@ after_kib=$(memory_kib shop)
 same "$((after_kib > 600000 && after_kib < 786432))" 1
 same "$(blixard vm exec shop -- uname -n)" shop
 same "$(blixard vm exec shop -- grep -c cert-authority /root/.ssh/authorized_keys)" 1
-blixard vm delete shop
+
+step "a volume has its name in the guest, and is not detached while it is mounted"
+eventually blixard vm exec shop -- systemctl is-active -q qemu-guest-agent
+blixard volume create data --size 1G
+blixard volume attach data shop
+device=/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data
+eventually blixard vm exec shop -- test -b "$device"
+blixard vm exec shop "mkfs.ext4 -q $device && mount $device /mnt && echo kept >/mnt/note"
+blixard volume detach data 2>&1 | grep 'mounted at /mnt'
+blixard volume grow data --size 2G
+blixard vm exec shop "resize2fs $device && umount /mnt"
+blixard volume detach data
+blixard volume attach data shop
+eventually blixard vm exec shop -- test -b "$device"
+same "$(blixard vm exec shop "mount $device /mnt && cat /mnt/note && df -BG --output=size /mnt | tail -n 1 | tr -d ' '" | xargs)" "kept 2G"
+
+step "a snapshot has the writes that the guest has not flushed, and a clone has an identity of its own"
+blixard vm exec shop 'echo cached >/root/note; echo cached >/mnt/note'
+blixard vm snapshot create shop before -o json | grep '"consistency": "frozen"'
+identity() { blixard vm exec --timeout 10m "$1" 'cat /etc/machine-id /etc/ssh/ssh_host_ecdsa_key.pub; grep cert-authority /root/.ssh/authorized_keys'; }
+identity shop >shop.identity
+blixard vm clone shop copy --snapshot before
+blixard vm stop shop --force
+blixard vm start copy
+identity copy >copy.identity
+same "$(wc -l <copy.identity) $(sort shop.identity copy.identity | uniq -d | wc -l)" "3 0"
+same "$(blixard vm exec copy 'echo "$(cat /root/note) $(uname -n)"')" "cached copy"
+same "$(blixard vm exec copy "mount $device /mnt && cat /mnt/note")" cached
+
+step "a new cluster restores a backup, logs in to its guest, and gives it a login key of its own"
+mkdir nas
+blixard backup target add nas "$PWD/nas" --key-file nas.key
+blixard backup create copy
+blixard vm delete shop copy
+start_node --id 1 --bind 127.0.0.1:7003 --data-dir new-cluster
+export BLIXARD_NODE_ADDR="$PWD/new-cluster/node-1-registry.json"
+blixard backup target add nas "$PWD/nas" --key-file nas.key
+blixard backup restore copy
+blixard vm start copy
+same "$(identity copy)" "$(cat copy.identity)"
+blixard cluster rotate-logins --finish
+identity copy >rotated.identity
+same "$(wc -l <rotated.identity) $(sort rotated.identity copy.identity | uniq -d | wc -l)" "3 2"
+blixard vm delete copy

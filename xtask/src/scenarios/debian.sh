@@ -50,3 +50,16 @@ uuid=$(blixard run debian --firmware uefi --user-data traits.yaml --timeout 10m 
 [ -n "$uuid" ] && [ "$uuid" != "$first_uuid" ]
 in_guest debian 'test -e /sys/firmware/efi && sshd -T | grep -x "usepam no" && grep "^root:[*]:" /etc/shadow'
 blixard vm logs debian | grep -aq 'BdsDxe: starting Boot'
+
+step "the guest boots by UEFI from its replica, with its variables"
+start_node --id 2 --bind 127.0.0.1:7002 --data-dir node-2 --peers 127.0.0.1:7001
+variable=/sys/firmware/efi/efivars/Note-12345678-1234-1234-1234-123456789abc
+in_guest debian "printf '\\007\\000\\000\\000kept' >$variable"
+blixard vm set debian --replicas 1
+blixard vm stop debian --timeout 2m
+is_copied() { blixard vm status debian | grep -q 'whole, has all data'; }
+eventually is_copied
+blixard vm failover debian --yes
+blixard vm start debian
+same "$(in_guest debian "tail -c 4 $variable") $(in_guest debian 'cat /sys/class/dmi/id/product_uuid')" "kept $uuid"
+

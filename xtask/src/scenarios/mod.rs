@@ -1,4 +1,4 @@
-//! `cargo xtask boot`, `access` and `ansible`: use guests and tools that others have built, as a new user would.
+//! `cargo xtask boot`, `access`, `ansible`, `backups` and `replicas`: use guests and tools that others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
@@ -10,13 +10,14 @@ pub mod tutorial;
 
 use crate::cluster::{self, Profile};
 use crate::guest::{self, cloud};
-use crate::setup;
+use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
 const PRELUDE: &str = include_str!("prelude.sh");
+const DISKS: &str = include_str!("disks.sh");
 const SERVERS: &str = include_str!("servers.sh");
 
 /// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages.
@@ -33,9 +34,48 @@ pub fn access() -> Result<()> {
 /// Reaches two tiny guests with Ansible, through the output of `blixard inventory`.
 pub fn ansible() -> Result<()> {
     prepare(setup::ANSIBLE)?;
+    run("ansible", include_str!("ansible.sh"), &tiny_guest()?)
+}
+
+/// Tests snapshots and backups of tiny guests with killed processes, full disks, and a real S3 server.
+pub fn backups() -> Result<()> {
+    prepare(setup::BACKUPS)?;
+    let tools = [("RCLONE", rclone()?), ("EXTRACT", workspace_root().join("docs/extract-backup.sh"))];
+    run("backups", &[DISKS, include_str!("backups.sh")].concat(), &[tiny_guest()?, tools].concat())
+}
+
+/// Tests replicas and failovers of a tiny guest with killed processes, full disks and a slow link.
+pub fn replicas() -> Result<()> {
+    prepare(setup::BACKUPS)?;
+    let paths = [&tiny_guest()?[..], &[("RCLONE", rclone()?)]].concat();
+    run("replicas", &[DISKS, include_str!("replicas.sh")].concat(), &paths)
+}
+
+/// Returns the files of the tiny guest that has an ssh server.
+fn tiny_guest() -> Result<[(&'static str, PathBuf); 2]> {
     guest::run(false, false)?;
-    let files = [("KERNEL", guest::KERNEL), ("INITRD", guest::LOGIN_INITRD)];
-    run("ansible", include_str!("ansible.sh"), &files.map(|(variable, file)| (variable, guest::folder().join(file))))
+    Ok([("KERNEL", guest::KERNEL), ("INITRD", guest::LOGIN_INITRD)]
+        .map(|(variable, file)| (variable, guest::folder().join(file))))
+}
+
+/// Returns an rclone that can serve S3. That of Debian is too old, so the one of conda-forge is installed if necessary.
+fn rclone() -> Result<PathBuf> {
+    let prefix = workspace_root().join("target/rclone");
+    let serves_s3 = |program: &PathBuf| {
+        process::text(Command::new(program).args(["serve", "s3", "--help"]))
+            .is_ok_and(|help| help.contains("--auth-key"))
+    };
+    if let Some(found) = process::find("rclone").into_iter().chain([prefix.join("bin/rclone")]).find(serves_s3) {
+        return Ok(found);
+    }
+
+    let installer =
+        process::find("micromamba").context("install rclone 1.65 or newer, or micromamba, which gets it")?;
+    let mut install = Command::new(installer);
+    install.args(["create", "--yes", "--channel", "conda-forge", "rclone", "--prefix"]).arg(&prefix);
+    println!("running: {}", process::shown(&install));
+    process::output(&mut install)?;
+    Ok(prefix.join("bin/rclone"))
 }
 
 fn prepare(tools: &[setup::Tool]) -> Result<()> {

@@ -16,6 +16,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-consensus", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-blobs", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-api", &["blixard-core", "blixard-runtime", "blixard-transport"]),
+    ("blixard-repository", &["blixard-core", "blixard-hypervisor", "blixard-runtime"]),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     ("blixard-simulator", &["blixard-core", "blixard-runtime", "blixard-consensus"]),
     (
@@ -28,10 +29,22 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-consensus",
             "blixard-blobs",
             "blixard-api",
+            "blixard-repository",
             "blixard-ui",
         ],
     ),
-    ("blixard", &["blixard-core", "blixard-hypervisor", "blixard-api", "blixard-node", "blixard-ui", "blixard-lab"]),
+    (
+        "blixard",
+        &[
+            "blixard-core",
+            "blixard-hypervisor",
+            "blixard-api",
+            "blixard-node",
+            "blixard-repository",
+            "blixard-ui",
+            "blixard-lab",
+        ],
+    ),
     // Tests that need the decoders of several crates.
     ("fuzz", &["blixard-core", "blixard-hypervisor", "blixard-node"]),
     // Simulated networks for tests and benchmarks.

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::{BootMode, GuestSize};
+use blixard_core::{BackupFailure, BootMode, GuestSize, LastBackup};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::storage::{CopyView, VolumeView};
 
 /// Properties of a vm that release 0.1.0 does not have.
 #[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
@@ -20,6 +22,27 @@ pub struct VmOptionsView {
     pub screen: bool,
     /// Size of the guest until its next start; `null` unless that differs from the size of the vm.
     pub size_until_restart: Option<GuestSize>,
+    /// Number of its snapshots.
+    #[serde(default)]
+    pub snapshots: usize,
+    /// Its snapshots, backups and restores that have not ended, for people.
+    #[serde(default)]
+    pub jobs: Vec<String>,
+    /// Its newest backup.
+    #[serde(default)]
+    pub last_backup: Option<LastBackup>,
+    /// Failure of its last backup job; `null` if that has succeeded.
+    #[serde(default)]
+    pub backup_failure: Option<BackupFailure>,
+    /// Its volumes, also those that are being detached.
+    #[serde(default)]
+    pub volumes: Vec<VolumeView>,
+    /// Number of replicas that it should have. One of its volumes may ask for more than its definition.
+    #[serde(default)]
+    pub replicas_wanted: u8,
+    /// Its replicas.
+    #[serde(default)]
+    pub replicas: Vec<CopyView>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

@@ -4,7 +4,7 @@
 //! A sender asks for permission before each piece of about 16 KiB. A receiver asks before each request, and makes its
 //! requests as short as the limit requires. Content that was requested is always read as it arrives, because an unread
 //! stream endangers its whole connection. `fair_queue.rs` decides which peer is next, `token_bucket.rs` decides when.
-//! Only image content is limited.
+//! The content of images and of replicas is limited.
 
 mod fair_queue;
 mod token_bucket;
@@ -158,7 +158,7 @@ impl Limits {
     }
 
     /// Waits until `bytes` may be sent or received.
-    pub(super) async fn admit(&self, direction: Direction, peer: EndpointId, bytes: u64) {
+    pub async fn admit(&self, direction: Direction, peer: EndpointId, bytes: u64) {
         self.limiter(direction).admit(peer, bytes).await;
     }
 

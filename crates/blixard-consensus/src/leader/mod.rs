@@ -149,7 +149,9 @@ async fn run_round<E: Environment>(
         let ends = ends.map(|(image, node)| Change::EndPrefetch { image, node, is_refused: false });
         let begins = state.plan_prefetches(&steady, E::wall_clock()).into_iter();
         let begins = begins.map(|(image, node, reason)| Change::Prefetch { image, node, reason });
-        let ahead: Vec<Change> = ends.chain(begins).collect();
+        let replicas = schedulable_nodes(view, &members, leader_ms).map(|open| state.plan_replicas(&present, &open));
+        let replicas = replicas.into_iter().flatten().map(|(group, nodes)| Change::SetReplicas { group, nodes });
+        let ahead: Vec<Change> = ends.chain(begins).chain(replicas).collect();
         (state.plan_membership(&raft_view), placements, state.plan_copies(&present), ahead, notes)
     });
     let placements = placements.into_iter().map(|(id, node, epoch)| {

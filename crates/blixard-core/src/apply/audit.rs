@@ -2,7 +2,10 @@
 
 use crate::audit::OBJECT_CHARS_MAX;
 use crate::limits::listed;
-use crate::{AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, Outcome, State, VmDefinition, VmId};
+use crate::{
+    AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, Outcome, RestoreSource, State,
+    VmDefinition, VmId,
+};
 
 impl State {
     /// Returns the audit entry of a command that is about to be applied, or `None` if the command is not audited.
@@ -112,6 +115,31 @@ impl State {
                 let others = if *is_exclusive { "removed" } else { "kept" };
                 (AuditOperation::ChangeSettings, format!("logins vm={} secret={generation} earlier={others}", vm(id)))
             }
+            Change::AddTarget { name, .. } => (AuditOperation::ChangeSettings, format!("target={name} added")),
+            Change::RemoveTarget(name) => (AuditOperation::ChangeSettings, format!("target={name} removed")),
+            Change::AddJob { id, job } if matches!(command.by, Actor::Client(_)) => {
+                (AuditOperation::ChangeSettings, format!("{} vm={}", self.job_object(*id, &job.task), vm(id)))
+            }
+            Change::DefineVmFrom { vm: new, source, .. } => {
+                let from = match source {
+                    RestoreSource::Vm(id) => vm(id),
+                    RestoreSource::Snapshot(id, point) => format!("{} snapshot={point}", vm(id)),
+                    RestoreSource::Backup(target, point) => format!("{target} backup={point}"),
+                };
+                (AuditOperation::CreateVm, format!("{} from={from}", new.definition.name))
+            }
+            Change::DefineVolume { definition, .. } => {
+                let (name, size, replicas) = (&definition.name, definition.size, definition.replicas);
+                (AuditOperation::ChangeSettings, format!("volume {name} size={size} replicas={replicas}"))
+            }
+            Change::DeleteVolume(id) => {
+                let name = self.storage.volumes.get(id).map_or(id.to_string(), |it| it.definition.name.to_string());
+                (AuditOperation::ChangeSettings, format!("delete volume {name}"))
+            }
+            Change::FailOver(failover) => {
+                let name = self.disk_group(failover.group).map_or(failover.group.to_string(), |it| it.name.to_string());
+                (AuditOperation::ChangeSettings, format!("failover {name} to={}", failover.to.node))
+            }
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
@@ -132,7 +160,28 @@ impl State {
             | Change::ReportDelivery { .. }
             | Change::ReportDisk { .. }
             | Change::ReportVmDisk { .. }
+            | Change::AddJob { .. }
+            | Change::EndJob { .. }
+            | Change::SetReplicas { .. }
+            | Change::ReportStorage { .. }
             | Change::RaiseLevel { .. } => return None,
         })
+    }
+
+    /// Returns the first words of the object of a job, by which [`AuditEntry::action`] tells its kind.
+    fn job_object(&self, vm: VmId, task: &JobTask) -> String {
+        let snapshot = |id| {
+            let found = self.points_of(vm).snapshots.iter().find(|snapshot| snapshot.point.id == id);
+            found.map_or_else(|| id.to_string(), |snapshot| snapshot.name.to_string())
+        };
+        match task {
+            JobTask::Snapshot(name) => format!("snapshot {name}"),
+            JobTask::DeleteSnapshot(id) => format!("delete snapshot {}", snapshot(*id)),
+            JobTask::Backup(target) | JobTask::ScheduledBackup(target) => format!("backup target={target}"),
+            JobTask::DeleteBackup(target, id) => format!("delete backup {id} target={target}"),
+            JobTask::Restore(RestoreSource::Vm(id)) => format!("restore from={id}"),
+            JobTask::Restore(RestoreSource::Snapshot(_, id)) => format!("restore snapshot {}", snapshot(*id)),
+            JobTask::Restore(RestoreSource::Backup(target, id)) => format!("restore backup {id} target={target}"),
+        }
     }
 }

@@ -3,8 +3,8 @@
 use crate::definition::{Record, check};
 use crate::limits::{self, VMS_MAX, check_limit};
 use crate::{
-    Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, FeatureLevel, GuestSize, Image, ImageId,
-    Mebibytes, Outcome, Rejection, Resize, Revision, State, UnixMs, Vm, VmDefinition, VmId,
+    Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, DiskId, FeatureLevel, GuestSize, Image,
+    ImageId, Mebibytes, Outcome, Rejection, Resize, Revision, State, UnixMs, Vm, VmDefinition, VmId,
 };
 
 /// Result that a [`DefineVm`] would have.
@@ -79,7 +79,11 @@ impl State {
         if command.is_new {
             return self.add_vm(record, command.start, at);
         }
-        self.store(record);
+        let ends_backups = differences.iter().any(|it| it.property == "backup") && record.definition.backup.is_none();
+        if let Some(points) = self.points.vms.get_mut(&command.id).filter(|_| ends_backups) {
+            points.backup_failure = None;
+        }
+        self.replace_vm(record)?;
         Ok(Answer::Redefined { id: command.id, differences })
     }
 
@@ -99,9 +103,10 @@ impl State {
     }
 
     pub(super) fn replace_vm(&mut self, record: Record) -> Outcome {
-        let answer = Answer::Vm { id: record.vm.id, run: record.vm.desired.run };
+        let (id, run) = (record.vm.id, record.vm.desired.run);
         self.store(record);
-        Ok(answer)
+        self.assign_volumes(id);
+        Ok(Answer::Vm { id, run })
     }
 
     /// Checks the complete definition of a new VM.
@@ -114,13 +119,15 @@ impl State {
     ) -> Result<Record, Rejection> {
         check::definition(&definition, &files, self.images.get(&image).ok_or(Rejection::UnknownImage)?)?;
         self.check_pin(&definition)?;
-        if self.vms.contains_key(&id) {
+        self.check_policy(&definition)?;
+        if self.vms.contains_key(&id) || self.storage.volumes.contains_key(&DiskId::of_vm(id)) {
             return limits::invalid(format!("a vm with the id {id} exists already"));
         }
         if self.vm_named(&definition.name).is_some() {
             return Err(Rejection::VmNameTaken(definition.name));
         }
         check_limit(self.vms.len(), VMS_MAX, "vms")?;
+        self.check_volumes(id, None, &definition)?;
         Ok(Record::new(id, definition, image, files, UnixMs(0)))
     }
 
@@ -132,6 +139,8 @@ impl State {
         files: Vec<ConfigFile>,
     ) -> Result<Record, Rejection> {
         check::definition(&definition, &files, self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?)?;
+        self.check_policy(&definition)?;
+        self.check_volumes(before.id, before.placement.map(|placement| placement.node), &definition)?;
         let mut record = Record::replacing(before, definition, files);
 
         let (to, reserved) = (record.definition.size(), before.reserved_size());
@@ -183,8 +192,10 @@ impl State {
     /// Adapts a difference to the state of its VM. Rejects one that can never take effect.
     fn refine(&self, difference: &mut Difference, vm: &Vm, new: &VmDefinition) -> Result<(), Rejection> {
         let Difference { property, from, to, .. } = &*difference;
+        // A VM that waits for the restore of its disk may have no node yet.
+        let is_blank = !vm.has_been_started() && !self.points_of(vm.id).is_restoring() && !self.awaits_failover(vm);
         let (applies, note) = match difference.applies {
-            Applies::Never if property != "image" && !vm.has_been_started() => (Applies::NextStart, None),
+            Applies::Never if property != "image" && is_blank => (Applies::NextStart, None),
             Applies::Never if property == "disks" => {
                 return Err(Rejection::Impossible(format!(
                     "the disk of VM {} has {from}, and cannot shrink to {to}: keep its size",
@@ -199,6 +210,9 @@ impl State {
             }
             Applies::NextStart if vm.may_have_guest() && self.grows(vm, new, property) => {
                 (Applies::NextStart, Some("a running guest gets it at once if it can".to_owned()))
+            }
+            Applies::Now if property == "volumes" && vm.may_have_guest() && self.loses_volume(vm, new) => {
+                (Applies::Now, Some("a guest keeps a volume while it may have it mounted".to_owned()))
             }
             Applies::FirstBoot if vm.has_been_started() => (
                 Applies::FirstBoot,
@@ -218,6 +232,10 @@ impl State {
         };
         (difference.applies, difference.note) = (applies, note);
         Ok(())
+    }
+
+    fn loses_volume(&self, vm: &Vm, new: &VmDefinition) -> bool {
+        self.definition(vm).volumes.iter().any(|name| !new.volumes.contains(name))
     }
 
     /// Returns true if the property is a size that a running guest may be able to take.

@@ -1,7 +1,7 @@
 //! Facts that the state keeps about the guest of a VM: its size until a restart, and reports from inside it.
 
 use crate::limits::{self, GUEST_ADDRESSES_MAX};
-use crate::{Answer, GuestReport, NodeId, Outcome, Phase, Power, Rejection, State, VmId};
+use crate::{Answer, DiskId, GuestReport, NodeId, Outcome, Phase, Power, Rejection, State, VmId};
 
 impl State {
     /// Frees the reservation of a vm's old size once no guest has that size.
@@ -21,6 +21,11 @@ impl State {
         self.guests.remove(&id);
         self.forget_disk_of(id);
         self.logins.unfinished.remove(&id);
+        self.points.vms.remove(&id);
+        self.drop_replicas_of(DiskId::of_vm(id));
+        for volume in self.storage.by_vm.get(&id).cloned().unwrap_or_default() {
+            self.release(volume);
+        }
     }
 
     pub(super) fn report_guest(&mut self, id: VmId, node: NodeId, run: u64, report: &GuestReport) -> Outcome {

@@ -2,8 +2,9 @@
 
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::{
-    Actor, Answer, Change, Command, Difference, Event, EventKind, FeatureLevel, ImageId, ImageName, NodeId, Note,
-    Observed, Outcome, Phase, Power, PrefetchReason, Rejection, State, VmId, VmName, VmOrder,
+    Actor, Answer, Change, Command, Difference, DiskId, Event, EventKind, FeatureLevel, ImageId, ImageName, JobResult,
+    JobTask, NodeId, Note, Observed, Outcome, Phase, PointId, Power, PrefetchReason, Rejection, State, Vm, VmId,
+    VmName, VmOrder,
 };
 
 /// Cuts a reason to the length that an event may keep.
@@ -98,7 +99,17 @@ impl State {
             }
             // The founder of a cluster sets the first secret.
             Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => one(EventKind::LoginsRotated),
+            Change::AddTarget { name, .. } => one(EventKind::TargetAdded { name: name.clone() }),
+            Change::RemoveTarget(name) => one(EventKind::TargetRemoved { name: name.clone() }),
+            Change::DefineVmFrom { vm, .. } => one(EventKind::VmCreated { vm: vm.definition.name.clone() }),
+            Change::EndJob { id, node, job, result } => self.job_event(*id, *node, *job, result).into_iter().collect(),
+            Change::DefineVolume { .. }
+            | Change::DeleteVolume(_)
+            | Change::FailOver(_)
+            | Change::ReportStorage { .. } => self.storage_event(&command.change).into_iter().collect(),
             Change::ChangeSettings(_)
+            | Change::SetReplicas { .. }
+            | Change::AddJob { .. }
             | Change::RotateLogins(_)
             | Change::ReportLogin { .. }
             | Change::RevokeToken(_)
@@ -189,8 +200,20 @@ impl State {
         renamed.into_iter().chain(changed).collect()
     }
 
+    fn job_event(&self, id: VmId, node: NodeId, job: PointId, result: &JobResult) -> Option<EventKind> {
+        let task = self.job(id, job)?.task.clone();
+        let failure = if let JobResult::Failed(reason) = result { Some(short(reason)) } else { None };
+        // Scheduled backups would evict all other events, so they have one only when their outcome changes.
+        let is_as_before = failure.is_some() == self.points_of(id).backup_failure.is_some();
+        if matches!(task, JobTask::ScheduledBackup(_)) && is_as_before {
+            return None;
+        }
+        Some(EventKind::JobEnded { vm: self.vm_name(id)?, node, task, failure })
+    }
+
     fn removal_events(&self, node: NodeId, force: bool) -> Vec<EventKind> {
-        let lost = self.vms_on(node).map(|vm| EventKind::VmLost { vm: vm.name.clone(), node });
+        let is_lost = |vm: &&Vm| !self.has_whole_replica(DiskId::of_vm(vm.id));
+        let lost = self.vms_on(node).filter(is_lost).map(|vm| EventKind::VmLost { vm: vm.name.clone(), node });
         // More would only evict each other from the events.
         [EventKind::NodeRemoved { node, force }].into_iter().chain(lost.take(EVENTS_MAX / 2)).collect()
     }

@@ -5,7 +5,7 @@ use crate::{Answer, LoginGeneration, LoginSecret, Outcome, Rejection, State, Vm,
 impl State {
     /// Returns the secret that release 0.2.0 uses for logins.
     pub fn first_login(&self) -> Option<LoginGeneration> {
-        self.documents_secret.map(|secret| LoginGeneration { number: 0, secret: LoginSecret(secret.0) })
+        self.documents_secret.map(|secret| LoginGeneration::new(0, LoginSecret(secret.0)))
     }
 
     /// Returns the secret that new guests get.
@@ -34,13 +34,13 @@ impl State {
         }
 
         let number = earlier.map_or(0, |earlier| earlier.number).saturating_add(1);
-        self.logins.current = Some(LoginGeneration { number, secret });
+        self.logins.current = Some(LoginGeneration::new(number, secret));
         Ok(Answer::Done)
     }
 
     pub(super) fn report_login(&mut self, id: VmId, generation: u64, is_exclusive: bool) -> Outcome {
         self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let current = self.logins.current.filter(|current| current.number == generation);
+        let current = self.current_login().filter(|current| current.number == generation);
         let current = current.ok_or_else(|| Rejection::Invalid("the login secret has been rotated again".into()))?;
         let Some(trusted) = self.logins.unfinished.get_mut(&id) else { return Ok(Answer::Done) };
 

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, NODES_MAX, RECOVERIES_MAX, REMOVED_MAX, check_limit, listed};
 use crate::{
-    Answer, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection, SecretHash, State, TokenId, UnixMs,
+    Answer, DiskId, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection, SecretHash, State, TokenId, UnixMs,
+    VmId,
 };
 
 impl State {
@@ -75,6 +76,7 @@ impl State {
             self.removed.pop_front();
         }
         self.removed.push_back(endpoint);
+        self.remove_storage_of(id);
         self.detach_vms_of(id);
         self.remove_copies_of(id);
         Ok(Answer::Done)
@@ -104,6 +106,13 @@ impl State {
             let vms = listed(self.vms_on(id).map(|vm| &vm.name));
             return Err(Rejection::NodeHasVms { node: id, vms });
         }
+        let volumes = self.storage.volumes.values().filter(|volume| volume.is_made && volume.node == Some(id));
+        let volumes = listed(volumes.map(|volume| &volume.definition.name));
+        if !volumes.is_empty() {
+            return Err(Rejection::Impossible(format!(
+                "node {id} has the volumes {volumes}: attach them to VMs of other nodes, delete them, or add --force"
+            )));
+        }
         let last = || self.images.values().filter(|image| image.holders.iter().eq([&id]));
         if last().next().is_some() {
             return Err(Rejection::NodeHasLastCopy { node: id, images: listed(last().map(|image| &image.name)) });
@@ -113,7 +122,7 @@ impl State {
 
     /// Detaches the vms of a removed node, which have lost their disks. The scheduler places them again, and they stay
     /// off until a user decides whether to start them from the bare image. Vms that were being deleted are removed at
-    /// once, because no files are left to delete.
+    /// once, because no files are left to delete. A VM with a whole replica keeps its records, and waits for a failover.
     fn detach_vms_of(&mut self, id: NodeId) {
         let detached: Vec<_> = self.vms_on(id).map(|vm| vm.id).collect();
         self.vms.retain(|_, vm| {
@@ -127,13 +136,25 @@ impl State {
         });
         for vm in detached {
             self.guests.remove(&vm);
-            self.forget_disk_of(vm);
-            self.logins.unfinished.remove(&vm);
+            self.cancel_jobs(vm, "the VM's node was removed");
+            self.assign_volumes(vm);
+            self.disks.entry(DiskId::of_vm(vm)).and_modify(|disk| disk.holders.clear());
+            if !self.has_whole_replica(DiskId::of_vm(vm)) {
+                self.forget_own_disk(vm);
+            }
             self.finish_resize(vm);
             if !self.vms.contains_key(&vm) {
                 self.forget_details(vm);
             }
         }
+    }
+
+    /// Forgets what belongs to a VM's disk of which no whole copy is left.
+    pub(super) fn forget_own_disk(&mut self, vm: VmId) {
+        self.forget_disk_of(vm);
+        self.drop_replicas_of(DiskId::of_vm(vm));
+        self.points.vms.entry(vm).and_modify(|points| points.snapshots.clear());
+        self.logins.unfinished.remove(&vm);
     }
 
     /// Removes a node from the holders of all images. An image without any copy stays in the catalog while vms use it,

@@ -1,10 +1,11 @@
 //! Commands about notifications, and the notifications that follow from other commands.
 
+use crate::StorageEventKind::{ReplicaBehind, ReplicaCaughtUp};
 use crate::limits::{self, NOTIFICATIONS_MAX, RECIPIENT_URL_BYTES_MAX, RECIPIENTS_MAX, at_most, check_limit};
 use crate::notification::awaits;
 use crate::{
-    Answer, EventKind, NodeId, Notification, Notifications, Outcome, Recipient, RecipientName, Rejection, State, Topic,
-    UnixMs, VmName,
+    Answer, EventKind, NodeId, Notification, Notifications, Outcome, Recipient, RecipientName, Rejection, State,
+    StorageEvent, Topic, UnixMs, VmName,
 };
 
 /// Topic of a notification, whether its problem has ended, and its node and vm.
@@ -12,7 +13,7 @@ type Subject = (Topic, bool, Option<NodeId>, Option<VmName>);
 
 impl Notifications {
     /// Queues a notification if a recipient wants it.
-    fn add(&mut self, at: UnixMs, (topic, resolved, node, vm): Subject, text: String) {
+    pub(super) fn add(&mut self, at: UnixMs, (topic, resolved, node, vm): Subject, text: String) {
         if !self.is_wanted(topic) {
             return;
         }
@@ -76,6 +77,10 @@ impl State {
                 EventKind::NodeBack { node } => (Topic::NodeLost, true, Some(*node), None),
                 EventKind::VmFailed { vm, node, retrying: false, .. } | EventKind::VmLost { vm, node } => {
                     (Topic::VmFailed, false, Some(*node), Some(vm.clone()))
+                }
+                // Clients of release 0.2.0 cannot decode a new topic.
+                EventKind::Storage(StorageEvent { of, node, what: what @ (ReplicaBehind | ReplicaCaughtUp) }) => {
+                    (Topic::VmFailed, *what == ReplicaCaughtUp, *node, of.vm().cloned())
                 }
                 _ => continue,
             };

@@ -2,7 +2,8 @@
 
 use super::definitions::check_revision;
 use crate::{
-    Answer, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, Revision, State, UnixMs, Vm, VmId, limits,
+    Answer, DiskId, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, Revision, State, UnixMs, Vm, VmId,
+    limits,
 };
 
 impl Vm {
@@ -43,6 +44,7 @@ impl State {
 
     /// Starts a vm. A vm that runs, or is about to run, keeps its run.
     pub(super) fn start_vm(&mut self, id: VmId) -> Outcome {
+        self.check_not_restoring(id)?;
         let vm = self.vm_not_deleting(id)?;
         if vm.desired.power == Power::Off || vm.is_run_over() {
             vm.begin_run();
@@ -65,6 +67,7 @@ impl State {
 
     pub(super) fn restart_vm(&mut self, id: VmId, timeout_ms: u64) -> Outcome {
         limits::stop_timeout(timeout_ms)?;
+        self.check_not_restoring(id)?;
         let vm = self.vm_not_deleting(id)?;
         vm.desired.stop_timeout_ms = timeout_ms;
         vm.begin_run();
@@ -106,6 +109,9 @@ impl State {
         if let Some(placement) = vm.placement {
             return Err(Rejection::AlreadyPlaced(placement.node));
         }
+        if self.awaits_failover(vm) {
+            return Err(Rejection::Impossible(format!("VM {} waits for a failover to its replica", vm.name)));
+        }
         if vm.epoch.checked_add(1) != Some(epoch) {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });
         }
@@ -117,6 +123,8 @@ impl State {
         vm.observed = None;
         let answer = vm.answer();
         self.add_disk_of(id);
+        self.drop_replicas_of(DiskId::of_vm(id));
+        self.assign_volumes(id);
         assert!(self.is_within_capacity(id, node), "the vms on node {node} exceed its capacity");
         answer
     }

@@ -3,8 +3,8 @@
 use super::{FirstBoot, VmDefinition};
 use crate::limits::{
     CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
-    NETWORK_CARDS_MAX, PUBLISH_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, WORD_CHARS_MAX, at_most, invalid, labels,
-    text, word,
+    NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, VOLUMES_PER_VM_MAX,
+    WORD_CHARS_MAX, at_most, invalid, labels, text, word,
 };
 use crate::{ConfigFile, Image, ImageKind, PublishedPort};
 
@@ -42,6 +42,8 @@ pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image:
     if (definition.firmware.is_some() || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
         return invalid(kernel_has_no_firmware(image));
     }
+    at_most("volumes", definition.volumes.len(), VOLUMES_PER_VM_MAX)?;
+    at_most("replicas", definition.replicas.into(), REPLICAS_MAX)?;
     labels(&definition.labels)?;
     description(&definition.description)
 }

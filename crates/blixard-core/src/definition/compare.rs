@@ -128,6 +128,10 @@ impl VmDefinition {
             placement: PlacementRules { node, require, anti_affinity, strategy },
             restart,
             protect,
+            backup,
+            volumes,
+            replicas,
+            rpo,
         } = self;
         let disks = disks.iter().map(|DiskDefinition { size }| size);
         let cards = network_cards.iter().map(|CardDefinition { publish }| match sorted(publish) {
@@ -160,6 +164,10 @@ impl VmDefinition {
             Property::new("placement.strategy", NextPlacement, [strategy.text()]),
             Property::new("restart", Now, [restart]),
             Property::new("protect", Now, [protect]),
+            Property::new("backup", Now, backup),
+            Property::new("volumes", Now, sorted(volumes)),
+            Property::new("replicas", Now, [replicas]),
+            Property::new("rpo", Now, [rpo]),
         ]
     }
 }

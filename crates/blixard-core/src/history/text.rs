@@ -83,6 +83,13 @@ impl fmt::Display for EventKind {
             Self::RecipientAdded { name } => write!(f, "recipient {name} gets notifications"),
             Self::RecipientRemoved { name } => write!(f, "recipient {name} no longer gets notifications"),
             Self::LoginsRotated => write!(f, "the secret for logins to guests was replaced"),
+            Self::Storage(event) => event.fmt(f),
+            Self::TargetAdded { name } => write!(f, "target {name} takes backups"),
+            Self::TargetRemoved { name } => write!(f, "target {name} no longer takes backups"),
+            Self::JobEnded { vm, task, failure: None, .. } => write!(f, "vm {vm}: the {task} is complete"),
+            Self::JobEnded { vm, task, failure: Some(reason), .. } => {
+                write!(f, "vm {vm}: the {task} has failed: {reason}")
+            }
             Self::ImageAhead { image, node, reason } => {
                 write!(f, "node {node} is to fetch image {image} ahead of need: {reason}")
             }

@@ -14,7 +14,9 @@ impl State {
 
     /// Returns the VMs on a node whose disk was made, and is no longer there.
     pub fn vms_with_missing_disk(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        self.vms_on(node).filter(move |vm| {
+        let is_on_its_way =
+            |vm: VmId| self.points_of(vm).is_restoring() || self.storage.promotions.contains_key(&DiskId::of_vm(vm));
+        self.vms_on(node).filter(move |vm| !is_on_its_way(vm.id)).filter(move |vm| {
             self.disks.get(&DiskId::of_vm(vm.id)).is_some_and(|disk| disk.is_made && !disk.holders.contains(&node))
         })
     }

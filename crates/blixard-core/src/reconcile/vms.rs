@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks};
 use crate::limits::REASON_BYTES_MAX;
 use crate::{
-    Change, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId,
+    Change, DiskId, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmDefinition,
+    VmId, Volume,
 };
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
@@ -43,7 +44,7 @@ pub(super) fn plan_removed_node(local: &LocalView, plan: &mut Plan) {
 
 /// Plans the actions for every vm that is here or should be, and returns the images that they need.
 pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs, plan: &mut Plan) -> Needs {
-    let mut needs = Needs::new();
+    let mut needs: Needs = state.vms_copied_to(me).map(|vm| (vm.image(), Need::Copy)).collect();
     let mut boot_slots = BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
     let ids: BTreeSet<VmId> = local.vms.keys().copied().chain(state.vms_on(me).map(|vm| vm.id)).collect();
     for id in ids {
@@ -68,7 +69,8 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
             (Some((vm, at)), found) if !vm.desired.deleting => {
                 let found = found.filter(|found| !is_blank(found));
                 let earlier = found.filter(|found| !belongs(found, at));
-                if earlier.is_none() {
+                let is_promoting = state.storage.promotions.contains_key(&DiskId::of_vm(id));
+                if earlier.is_none() && !is_promoting {
                     // This comes before the report on the VM, so that a VM that is shown as running has its record.
                     disks::report(id, at, state, local, plan);
                 }
@@ -86,6 +88,7 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                     image,
                     is_bootable,
                     reads_lazily,
+                    awaited_volume: state.awaited_volume(id),
                     halted: local.halted.get(&id),
                     host_failures: local.host_failures.get(&id).copied(),
                     boot_slots: &mut boot_slots,
@@ -93,6 +96,7 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                     plan,
                 };
                 match (earlier, vm.desired.power) {
+                    _ if is_promoting => context.await_promotion(earlier),
                     (Some(earlier), _) => context.blocked_by(earlier),
                     (None, Power::On) => context.on(found),
                     (None, Power::Off) => context.off(found),
@@ -139,6 +143,8 @@ struct VmContext<'a> {
     is_bootable: bool,
     /// True if the guest reads the image while it is being fetched.
     reads_lazily: bool,
+    /// A volume of the VM that is not ready on this host.
+    awaited_volume: Option<&'a Volume>,
     halted: Option<&'a Halted>,
     /// Launches in a row that have failed for a reason of the host, if the last one did.
     host_failures: Option<u32>,
@@ -208,6 +214,12 @@ impl VmContext<'_> {
         }
     }
 
+    /// Waits until this host's replica has become the VM's disk. That sets the files of an earlier placement aside.
+    fn await_promotion(&mut self, earlier: Option<&LocalVm>) {
+        earlier.into_iter().for_each(|earlier| disks::keep(self.vm.id, earlier, self.plan));
+        self.report(self.vm.desired.run, 0, Phase::Preparing, None);
+    }
+
     /// Ends the guest of an earlier placement, and reports its files, which only a person can judge.
     fn blocked_by(&mut self, earlier: &LocalVm) {
         if matches!(earlier.state, LocalVmState::Running { .. } | LocalVmState::Busy { .. }) {
@@ -236,6 +248,12 @@ impl VmContext<'_> {
     /// Launches the desired run, or reports that its image is not ready.
     fn launch(&mut self, restarts: u32) {
         let run = self.vm.desired.run;
+        if let Some(lost) = self.awaited_volume.filter(|volume| volume.node.is_none()) {
+            let name = &lost.definition.name;
+            let reason =
+                format!("the node of volume {name} was removed: detach it, or `blixard volume failover {name}`");
+            return self.report(run, restarts, Phase::Failed { reason, retrying: true }, None);
+        }
         match self.image {
             _ if self.is_ready() => {
                 self.plan.push(Action::Launch { vm: self.vm.id, epoch: self.at.epoch, run, restarts });
@@ -272,9 +290,10 @@ impl VmContext<'_> {
         self.report(found.run, found.restarts, Phase::Failed { reason: cut(ending.reason), retrying }, Some(ending.at));
     }
 
-    /// Returns true if enough of the image is here to start the vm.
+    /// Returns true if the vm's volumes are here, and enough of its image to start it.
     fn is_ready(&self) -> bool {
         match self.image {
+            _ if self.awaited_volume.is_some() => false,
             Some(LocalImage::Complete) => true,
             Some(LocalImage::Fetching { .. }) => self.is_bootable,
             Some(LocalImage::Importing | LocalImage::Evicting | LocalImage::Prefetching) | None => false,

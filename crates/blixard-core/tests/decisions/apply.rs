@@ -367,10 +367,19 @@ fn each_change_requires_its_role() {
     let reported =
         ["AdmitNode", "UpdateNode", "WantCopy", "ReportCopy", "ReleaseCopy", "PlaceVm", "ReportVm", "ForgetVm", "Note"];
     let rare = ["InitCluster", "SetDocumentsSecret", "RecordDeed", "RecordBoot", "Prefetch", "EndPrefetch", "Recover"];
-    let admin_only = [&admin_only[..], &["AddRecipient", "RemoveRecipient", "RotateLogins", "ReportLogin"]].concat();
-    let operator = [&operator[..], &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt"]].concat();
-    let nodes_only =
-        [&rare[..], &reported, &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk"]].concat();
+    let admin_only = [
+        &admin_only[..],
+        &["AddRecipient", "RemoveRecipient", "RotateLogins", "ReportLogin", "AddTarget", "RemoveTarget"],
+    ]
+    .concat();
+    let operator =
+        [&operator[..], &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt", "AddJob", "DefineVmFrom"]].concat();
+    let nodes_only = [
+        &rare[..],
+        &reported,
+        &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk", "EndJob"],
+    ]
+    .concat();
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     for _ in 0..2_000 {

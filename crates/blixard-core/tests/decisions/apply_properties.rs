@@ -170,8 +170,9 @@ proptest! {
                 | Change::SetDocumentsSecret(_) | Change::ReleaseCopy { .. }
                 | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. }
                 | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
-                | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } => false,
-                Change::RotateLogins(_) => matches!(command.by, Actor::Client(_)),
+                | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
+                | Change::SetReplicas { .. } | Change::ReportStorage { .. } => false,
+                Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),
                 _ => true,

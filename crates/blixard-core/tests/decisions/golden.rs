@@ -9,14 +9,16 @@ use std::path::PathBuf;
 
 use blixard_core::{
     Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
-    ConfigFile, DefineVm, DiskId, DocumentsSecret, FeatureLevel, Firmware, LogPosition, LoginSecret, NodeId, Note,
-    Observed, Phase, PrefetchReason, RestartPolicy, Revision, SecretHash, Seed, Settings, State, Strategy, Token,
+    ConfigFile, DefineVm, DiskId, DocumentsSecret, Failover, FeatureLevel, Firmware, Job, JobResult, JobTask,
+    LogPosition, LoginSecret, Mebibytes, NodeId, Note, Observed, Phase, PointVolume, PrefetchReason, Promotion,
+    Replica, RestartPolicy, RestoreSource, Revision, SecretHash, Seed, Settings, State, StorageReport, Strategy, Token,
     TokenId, Topic, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
 use crate::notifications::add_recipient;
 use crate::vm_changes::{change, guest_report};
+use crate::{points, storage};
 
 /// A change of a vm with every field.
 const FULL_CHANGE: &str = r#"{"name": "shop", "vcpus": 2, "memory_mib": 512, "disk_mib": 4096, "unpublish": [81],
@@ -151,6 +153,26 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         Change::ReportVmDisk { disk: DiskId::of_vm(id), node: member, epoch: 3, present: true },
         Change::RotateLogins(LoginSecret([9; 32])),
         Change::ReportLogin { id, generation: 2, is_exclusive: true },
+        points::add_nas(),
+        Change::RemoveTarget(points::nas()),
+        Change::AddJob { id, job: Job::new(points::id(1), JobTask::DeleteBackup(points::nas(), points::id(2))) },
+        Change::DefineVmFrom {
+            vm: Box::new(full_definition(id)),
+            job: points::id(1),
+            source: RestoreSource::Snapshot(id, points::id(2)),
+            volumes: vec![PointVolume::new(storage::name(1), Mebibytes(8))],
+        },
+        Change::EndJob { id, node: member, job: points::id(1), result: points::made(1, 7) },
+        storage::define(1, 8, 1),
+        Change::DeleteVolume(storage::disk(1)),
+        Change::SetReplicas { group: storage::disk(1), nodes: [member].into() },
+        Change::FailOver(Failover::new(
+            storage::disk(1),
+            Some(NodeId(1)),
+            Promotion::new(points::id(1), member),
+            UnixMs(7),
+        )),
+        Change::ReportStorage { node: member, report: StorageReport::Deleted(storage::disk(1), Replica::Retired) },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -207,6 +229,16 @@ fn file_of(change: &Change) -> &'static str {
         Change::ReportVmDisk { .. } => "report_vm_disk",
         Change::RotateLogins(_) => "rotate_logins",
         Change::ReportLogin { .. } => "report_login",
+        Change::AddTarget { .. } => "add_target",
+        Change::RemoveTarget(_) => "remove_target",
+        Change::AddJob { .. } => "add_job",
+        Change::DefineVmFrom { .. } => "define_vm_from",
+        Change::EndJob { .. } => "end_job",
+        Change::DefineVolume { .. } => "define_volume",
+        Change::DeleteVolume(_) => "delete_volume",
+        Change::SetReplicas { .. } => "set_replicas",
+        Change::FailOver(_) => "fail_over",
+        Change::ReportStorage { .. } => "report_storage",
     }
 }
 
@@ -341,5 +373,35 @@ fn login_secrets_keep_their_encoding() {
     }
     assert_eq!(state.vms_with_earlier_login().count(), 1);
     check("state_logins", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn points_keep_their_encoding() {
+    let mut state = full_state();
+    crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
+    let (id, node) = (vm_id(1), state.vms[&vm_id(1)].placement.unwrap().node);
+    state.apply(&crate::generator::by_user(9, points::add_nas())).unwrap();
+    let backup = || JobTask::Backup(points::nas());
+    let jobs = [
+        (points::snapshot("a"), Some(points::made(0, 7))),
+        (backup(), Some(points::made(1, 8))),
+        (backup(), Some(JobResult::Failed("full".into()))),
+        (points::snapshot("b"), None),
+    ];
+    for (job, (task, result)) in (0..).map(points::id).zip(jobs) {
+        state.apply(&crate::generator::by_user(9, Change::AddJob { id, job: Job::new(job, task) })).unwrap();
+        if let Some(result) = result {
+            state.apply(&crate::generator::by_node(node.0, Change::EndJob { id, node, job, result })).unwrap();
+        }
+    }
+    check("state_points", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn volumes_and_replicas_keep_their_encoding() {
+    let state = storage::state_in_a_failover();
+    check("state_storage", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

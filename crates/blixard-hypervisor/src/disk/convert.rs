@@ -88,6 +88,12 @@ pub(super) fn to_qcow2(disk: File, options: Value, scratch: &Scratch) -> Result<
     input.run(CONVERTING, &["convert", "-q", "-O", "qcow2", &input.source, "/proc/self/fd/1"], scratch)
 }
 
+/// Converts a checked qcow2 image to a sparse file with the disk's bytes.
+pub(super) fn to_raw(disk: File, scratch: &Scratch) -> Result<File, Flaw> {
+    let input = Input::new(disk, json!({ "driver": "qcow2", "backing": null }), scratch)?;
+    input.run("reading the image", &["convert", "-q", "-O", "raw", &input.source, "/proc/self/fd/1"], scratch)
+}
+
 /// Decompresses all clusters of a checked qcow2 image, if the tool is installed. Damage that `qemu-img check` misses
 /// would otherwise show as read errors in a guest.
 pub(super) fn read_clusters(disk: &File, scratch: &Scratch) -> Result<(), Flaw> {

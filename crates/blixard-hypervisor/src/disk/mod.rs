@@ -4,6 +4,7 @@ mod archive;
 pub(crate) mod boot;
 mod convert;
 mod extents;
+mod flatten;
 pub(crate) mod inspect;
 pub(crate) mod kernel;
 mod kind;
@@ -18,6 +19,7 @@ mod unpack;
 use std::path::{Path, PathBuf};
 
 pub use boot::{BootNeeds, inspect_boot};
+pub use flatten::{flatten, raw_image};
 pub use inspect::{DiskFacts, InspectError, inspect_disk};
 pub use kernel::{KernelFormat, inspect_kernel};
 pub use unpack::unpack_disk;

@@ -12,10 +12,12 @@ use crate::process;
 use crate::spec::BaseDisk;
 
 const CLUSTER_BITS: u32 = 16;
-const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
+pub(super) const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
 /// Bytes that one level-one entry maps: a cluster of 8-byte level-two entries, each of which maps one cluster.
-const L1_ENTRY_BYTES: u64 = CLUSTER_BYTES / 8 * CLUSTER_BYTES;
+pub(super) const L1_ENTRY_BYTES: u64 = CLUSTER_BYTES / 8 * CLUSTER_BYTES;
 const HEADER_BYTES: u32 = 104;
+/// Position of the offset and length of the base's name in the header.
+const BACKING_AT: usize = 8;
 const BACKING_FORMAT_EXTENSION: u32 = 0xe279_2aca;
 const SECTOR_BYTES: u64 = 512;
 /// Time limit for growing an image, which writes one table.
@@ -25,38 +27,78 @@ const GROW_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
     let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
     let image = format!("json:{}", serde_json::json!({ "driver": "qcow2", "backing": null, "file": file }));
-    let command = ["qemu-img", "resize", "-q", "-f", "qcow2", &image, &disk_bytes.to_string()].map(Into::into);
+
+    // A bitmap that a killed QEMU has not stored would prevent the growth.
+    let facts: serde_json::Value = serde_json::from_slice(&qemu_img(&["info", "--output=json", &image])?)?;
+    for bitmap in facts["format-specific"]["data"]["bitmaps"].as_array().into_iter().flatten() {
+        let is_lost = bitmap["flags"].as_array().is_some_and(|flags| flags.iter().any(|flag| flag == "in-use"));
+        if let Some(name) = bitmap["name"].as_str().filter(|_| is_lost) {
+            qemu_img(&["bitmap", "--remove", "--", &image, name])?;
+        }
+    }
+    qemu_img(&["resize", "-q", "-f", "qcow2", &image, &disk_bytes.to_string()]).map(drop)
+}
+
+fn qemu_img(arguments: &[&str]) -> io::Result<Vec<u8>> {
+    let command: Vec<_> = ["qemu-img"].iter().chain(arguments).map(Into::into).collect();
     let ran = process::run_tool(&command, &[], GROW_TIMEOUT);
     let ran = ran.map_err(|error| io::Error::new(error.kind(), format!("run qemu-img: {error}")))?;
-    if ran.status.success() { Ok(()) } else { Err(io::Error::other(ran.stderr)) }
+    if ran.status.success() { Ok(ran.stdout) } else { Err(io::Error::other(ran.stderr)) }
+}
+
+/// Size of an image, and the positions of its tables in the file.
+pub(super) struct Layout {
+    pub(super) disk_bytes: u64,
+    pub(super) l1_entries: u32,
+    pub(super) l1_at: u64,
+    pub(super) refcount_table_at: u64,
+    pub(super) refcount_table_clusters: u32,
+}
+
+impl Layout {
+    /// Returns the layout of an empty image. The size is rounded up to whole sectors.
+    pub(super) fn empty(disk_bytes: u64) -> io::Result<Self> {
+        let too_large =
+            |_| io::Error::new(io::ErrorKind::InvalidInput, format!("a disk of {disk_bytes} bytes is too large"));
+        Ok(Self {
+            l1_entries: u32::try_from(disk_bytes.div_ceil(L1_ENTRY_BYTES)).map_err(too_large)?,
+            disk_bytes: disk_bytes.next_multiple_of(SECTOR_BYTES),
+            l1_at: 3 * CLUSTER_BYTES,
+            refcount_table_at: CLUSTER_BYTES,
+            refcount_table_clusters: 1,
+        })
+    }
+
+    /// Returns the header, up to its extensions.
+    pub(super) fn header(&self) -> Vec<u8> {
+        let fields: [&[u8]; 14] = [
+            &MAGIC.to_be_bytes(),
+            &3_u32.to_be_bytes(),
+            &[0; 12], // name of the base
+            &CLUSTER_BITS.to_be_bytes(),
+            &self.disk_bytes.to_be_bytes(),
+            &[0; 4], // no encryption
+            &self.l1_entries.to_be_bytes(),
+            &self.l1_at.to_be_bytes(),
+            &self.refcount_table_at.to_be_bytes(),
+            &self.refcount_table_clusters.to_be_bytes(),
+            &[0; 12],             // no snapshots
+            &[0; 24],             // no feature that needs a name
+            &4_u32.to_be_bytes(), // reference counts of 16 bits
+            &HEADER_BYTES.to_be_bytes(),
+        ];
+        fields.concat()
+    }
 }
 
 /// Creates an empty qcow2 image of `disk_bytes` (rounded up to whole sectors) at `path`, backed by `base` if there is
 /// one. The file appears complete or not at all.
 pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
     let invalid = |detail: String| io::Error::new(io::ErrorKind::InvalidInput, detail);
-    let disk_bytes = disk_bytes.div_ceil(SECTOR_BYTES) * SECTOR_BYTES;
-    let l1_entries = u32::try_from(disk_bytes.div_ceil(L1_ENTRY_BYTES))
-        .map_err(|_| invalid(format!("a disk of {disk_bytes} bytes is too large")))?;
-    let l1_clusters = (u64::from(l1_entries) * 8).div_ceil(CLUSTER_BYTES).max(1);
+    let layout = Layout::empty(disk_bytes)?;
+    let l1_clusters = (u64::from(layout.l1_entries) * 8).div_ceil(CLUSTER_BYTES).max(1);
 
-    let mut header = vec![];
-    let mut put32 = |value: u32| header.extend_from_slice(&value.to_be_bytes());
-    put32(MAGIC);
-    put32(3);
-    let backing_at = header.len();
-    header.extend_from_slice(&[0; 12]);
-    header.extend_from_slice(&CLUSTER_BITS.to_be_bytes());
-    header.extend_from_slice(&disk_bytes.to_be_bytes());
-    header.extend_from_slice(&0_u32.to_be_bytes()); // no encryption
-    header.extend_from_slice(&l1_entries.to_be_bytes());
-    header.extend_from_slice(&(3 * CLUSTER_BYTES).to_be_bytes()); // level-one table
-    header.extend_from_slice(&CLUSTER_BYTES.to_be_bytes()); // reference count table
-    header.extend_from_slice(&1_u32.to_be_bytes()); // of one cluster
-    header.extend_from_slice(&[0; 12]); // no snapshots
-    header.extend_from_slice(&[0; 24]); // no feature that needs a name
-    header.extend_from_slice(&4_u32.to_be_bytes()); // reference counts of 16 bits
-    header.extend_from_slice(&HEADER_BYTES.to_be_bytes());
+    let mut header = layout.header();
     if let Some(base) = base {
         let format = base.format.qemu_name().as_bytes();
         header.extend_from_slice(&BACKING_FORMAT_EXTENSION.to_be_bytes());
@@ -71,8 +113,8 @@ pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> i
             return Err(invalid(format!("the path of the base has more than {BACKING_NAME_BYTES_MAX} bytes")));
         }
         let (offset, bytes) = (header.len() as u64, name.len() as u32);
-        header[backing_at..backing_at + 8].copy_from_slice(&offset.to_be_bytes());
-        header[backing_at + 8..backing_at + 12].copy_from_slice(&bytes.to_be_bytes());
+        header[BACKING_AT..BACKING_AT + 8].copy_from_slice(&offset.to_be_bytes());
+        header[BACKING_AT + 8..BACKING_AT + 12].copy_from_slice(&bytes.to_be_bytes());
         header.extend_from_slice(name);
     }
 

@@ -23,6 +23,7 @@ mod health;
 mod orders;
 mod rights;
 mod supervise;
+mod thaw;
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -16,6 +16,7 @@ use super::console::Console;
 use super::control::{Control, GuardResponse, Order};
 use super::health::Health;
 use super::orders::{Orders, Step};
+use super::thaw::Thaw;
 use super::{Isolation, Report, files, launch_timeout, send_report};
 use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Plan, now_ms};
 use crate::identity::{ProcessHandle, ProcessIdentity};
@@ -66,6 +67,7 @@ struct Supervisor<'a> {
     error_output: Vec<u8>,
     orders: Orders,
     health: Health,
+    thaw: Thaw,
     /// Content of the record of a halt.
     recorded_halt: Option<Halt>,
     /// Time limit for the first answer of the hypervisor.
@@ -193,6 +195,7 @@ impl<'a> Supervisor<'a> {
             error_output: vec![],
             orders: Orders::default(),
             health: Health::default(),
+            thaw: Thaw::default(),
             recorded_halt: None,
             launch_timeout: launch_timeout(plan.settling.is_some()),
             shutdown: None,
@@ -323,7 +326,10 @@ impl<'a> Supervisor<'a> {
             match event {
                 Event::Ready => self.record_ready(),
                 Event::Shutdown(cause) => self.shutdown = Some(cause),
-                Event::Paused => self.orders.paused(Instant::now()),
+                Event::Paused => {
+                    self.monitor.cancel_points();
+                    self.orders.paused(Instant::now());
+                }
                 Event::Stopped(status) => {
                     if self.health.stopped(status) {
                         self.orders.stop(Instant::now(), Duration::ZERO);
@@ -405,6 +411,7 @@ impl<'a> Supervisor<'a> {
         if now >= self.next_folder_check {
             self.next_folder_check = now + FOLDER_CHECK_INTERVAL;
             self.claim.drop_connections();
+            self.thaw.check(self.folder);
             if self.folder.is_deleted() {
                 // The vm's disk is deleted, and no node manages the guest any more.
                 self.orders.kill();

@@ -14,6 +14,10 @@ use crate::spec::PortForward;
 
 /// Name of the channel to the guest agent.
 pub(super) const AGENT_CHARDEV: &str = "agent0";
+/// Name of the block node of the UEFI variables.
+pub(super) const VARIABLES_NODE: &str = "variables0";
+/// Filter of system calls that denies all that it can.
+pub(super) const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 
 /// Parts of this host that a machine is connected to. They do not change the hardware that the guest sees.
 #[derive(Clone, Copy)]
@@ -22,6 +26,8 @@ pub(super) struct Backends<'a> {
     pub(super) launch: &'a Launch,
     /// File of the UEFI firmware, for a machine that has it.
     pub(super) firmware: Option<&'a Path>,
+    /// Folder with the folders of the volumes.
+    pub(super) volumes: &'a Path,
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
 }
@@ -115,7 +121,7 @@ impl Builder<'_> {
     fn firmware(&mut self) {
         let Some(firmware) = self.backends.firmware else { return };
         let code = self.drives.raw_file(firmware, true).named("firmware0");
-        let variables = self.drives.raw_file(Path::new(VARIABLES_FILE), false).named("variables0");
+        let variables = self.drives.raw_file(Path::new(VARIABLES_FILE), false).named(VARIABLES_NODE);
         self.blockdev(&code);
         self.blockdev(&variables);
     }
@@ -166,6 +172,14 @@ impl Builder<'_> {
             }
             Device::Tablet => ["qemu-xhci", "usb-tablet"].into_iter().for_each(|name| self.option("device", name)),
             Device::Panic => self.option("device", "pvpanic"),
+            Device::ScsiController => {
+                self.virtio("scsi", "");
+                for volume in &self.machine.volumes {
+                    let node = self.drives.volume(&volume.node(), &self.backends.volumes.join(&volume.id));
+                    self.blockdev(&node);
+                    self.option("device", serde_json::json!(volume.device()).to_string());
+                }
+            }
         }
     }
 
@@ -183,7 +197,7 @@ impl Builder<'_> {
 
     /// Adds the options of the process: its sandbox and its descriptors. All files must have been added.
     fn process(&mut self) {
-        self.option("sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
+        self.option("sandbox", SANDBOX);
         self.option("display", "none");
         self.option("chardev", "socket,id=monitor0,fd=0");
         self.option("mon", "chardev=monitor0,mode=control");
@@ -220,8 +234,8 @@ mod tests {
     use super::super::machine::Host;
     use super::super::machine::tests::host;
     use super::*;
-    use crate::launch::Disk;
     use crate::launch::tests::{image, sample};
+    use crate::launch::{Disk, Volume};
     use crate::spec::{BaseDisk, DiskFormat, LazyBase, Protocol, Seed};
 
     /// Compares the command line with a file in `testdata/`: one argument with its value per line, then the inherited
@@ -229,7 +243,10 @@ mod tests {
     fn check(name: &str, launch: &Launch, host: &Host, has_open_timeout: bool) {
         launch.validate().unwrap();
         let firmware = launch.uefi.then_some(Path::new("/firmware.fd"));
-        let line = command_line(&Machine::new(launch, host), Backends { launch, firmware, has_open_timeout });
+        let line = command_line(
+            &Machine::new(launch, host),
+            Backends { launch, firmware, volumes: Path::new("/volumes"), has_open_timeout },
+        );
 
         let words = line.argv.iter().map(|word| format!("{}{word}", if word.starts_with('-') { '\n' } else { ' ' }));
         let mut text = words.collect::<String>().trim_start().to_owned() + "\n";
@@ -250,6 +267,7 @@ mod tests {
     fn everything(mut launch: Launch) -> Launch {
         launch.name = "web, the first".into();
         launch.disks = vec![Disk::new(launch.disks.pop().and_then(|disk| disk.base), Some(10 << 30))];
+        launch.volumes = vec![Volume::new("0a", "data", 1 << 30)];
         launch.seed = Some(Seed { hostname: "web".into(), instance_id: "i-1".into(), ..Seed::default() });
         let port =
             PortForward { host_addr: [127, 0, 0, 1].into(), host_port: 8080, guest_port: 80, protocol: Protocol::Tcp };

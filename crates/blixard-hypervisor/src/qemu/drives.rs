@@ -80,6 +80,11 @@ impl Drives {
         vec![served, overlay_node(name, file(Some(OVERLAY_NODE.into())), Some(Backing::Named(SERVED_NODE.into())))]
     }
 
+    /// Describes the volume in a folder.
+    pub(super) fn volume(&mut self, name: &str, folder: &Path) -> BlockNode {
+        volume_node(name, self.fdset(&folder.join(DISK_FILE), false))
+    }
+
     fn server(&mut self, lazy: &LazyBase, has_open_timeout: bool) -> Storage {
         let folder = self.inherit(&lazy.server, FileAccess::Folder);
         Storage::Nbd {
@@ -90,6 +95,11 @@ impl Drives {
             open_timeout: has_open_timeout.then_some(OPEN_TIMEOUT_S),
         }
     }
+}
+
+pub(super) fn volume_node(name: &str, filename: String) -> BlockNode {
+    let file = Storage::File { filename, node_name: None, read_only: None, discard: Some(Discard::Unmap) };
+    overlay_node(name, file, Some(Backing::Nothing))
 }
 
 fn image_node(image: &BaseDisk, file: Storage) -> BlockNode {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::argv::{AGENT_CHARDEV, forward_rule};
 use super::drives::disk_node;
 use super::launch::cannot_publish;
+use super::point::{bitmaps, running};
 use super::{QemuDriver, guest_agent};
 use crate::driver::GuestError;
 use crate::folder::{AGENT_SOCKET, Folder, MONITOR_SOCKET};
@@ -78,6 +79,9 @@ impl QemuDriver {
             return Ok(());
         }
 
+        if larger.is_some() {
+            running::end_all(&folder)?;
+        }
         let mut monitor = monitor(&folder)?;
         for port in removed {
             unpublish(&mut monitor, &port)?;
@@ -86,7 +90,7 @@ impl QemuDriver {
         }
         if let Some(bytes) = larger {
             let disk = launch.disks.first_mut().ok_or(GuestError::NeedsRestart("the vm was started without a disk"))?;
-            monitor.execute(&BlockResize { node_name: disk_node(0), size: bytes })?;
+            resize(&mut monitor, disk_node(0), bytes)?;
             disk.bytes = Some(bytes);
             folder.write_launch(&launch)?;
         }
@@ -101,6 +105,12 @@ impl QemuDriver {
         }
         Ok(())
     }
+}
+
+/// Grows a disk of which no point is being read.
+pub(super) fn resize(monitor: &mut Session, node_name: String, size: u64) -> io::Result<()> {
+    bitmaps::remove(monitor, |_| false)?;
+    monitor.execute(&BlockResize { node_name, size }).map(drop)
 }
 
 pub(super) fn recorded_launch(folder: &Folder) -> Result<Launch, GuestError> {

@@ -9,9 +9,9 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use crate::folder::{Folder, MACHINE_FILE, read_record, write_record};
-use crate::launch::Launch;
+use crate::launch::{Launch, Volume};
 use crate::observed::Accelerator;
-use crate::qmp::commands::CpuAddress;
+use crate::qmp::commands::{CpuAddress, ScsiDisk};
 
 /// Machine type without firmware and PCI, for kernels that are started directly. QEMU has no versions of it.
 pub(super) const MICROVM: &str = "microvm";
@@ -89,6 +89,33 @@ pub(super) struct Machine {
     pub(super) plugged_cpus: Vec<PluggedCpu>,
     /// Memory that was added during the run.
     pub(super) dimms: Vec<Dimm>,
+    /// Disks on the SCSI controller.
+    #[serde(default)]
+    pub(super) volumes: Vec<PluggedVolume>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PluggedVolume {
+    pub(super) id: String,
+    pub(super) serial: String,
+    /// Logical unit on the controller's first target.
+    pub(super) lun: u8,
+}
+
+impl PluggedVolume {
+    pub(super) fn new(volume: &Volume, lun: u8) -> Self {
+        Self { id: volume.id.clone(), serial: volume.serial.clone(), lun }
+    }
+
+    /// Returns the name of its block node and of its device.
+    pub(super) fn node(&self) -> String {
+        format!("volume{}", self.lun)
+    }
+
+    pub(super) fn device(&self) -> ScsiDisk {
+        let (id, serial, lun) = (self.node(), self.serial.clone(), self.lun);
+        ScsiDisk { driver: "scsi-hd", drive: id.clone(), id, target: 0, lun, device_id: serial.clone(), serial }
+    }
 }
 
 /// Room for DIMMs.
@@ -123,6 +150,8 @@ pub(super) enum Device {
     Tablet,
     /// Device through which the guest reports a panic. QEMU then ends.
     Panic,
+    /// Controller of the volumes. The root bus of a PC and a microvm cannot get other disks while they run.
+    ScsiController,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +196,7 @@ impl Machine {
             devices: devices(launch, host, is_microvm),
             plugged_cpus: vec![],
             dimms: vec![],
+            volumes: launch.volumes.iter().zip(0..).map(|(volume, lun)| PluggedVolume::new(volume, lun)).collect(),
         }
     }
 
@@ -204,6 +234,7 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     devices.extend((has_boot_loader || launch.screen).then_some(Device::VideoCard { has_vnc: host.has_vnc }));
     devices.extend(launch.screen.then_some(Device::Tablet));
     devices.extend((!is_microvm).then_some(Device::Panic));
+    devices.push(Device::ScsiController);
     devices
 }
 

@@ -9,8 +9,10 @@ mod hotplug;
 mod launch;
 mod live;
 mod machine;
+mod point;
 mod prepare;
 mod uefi;
+mod volumes;
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -33,14 +35,16 @@ use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
 use crate::identity::ProcessIdentity;
-use crate::launch::Launch;
+use crate::launch::{Launch, Volume};
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
 use crate::observed::{Halt, ObservedVm, VmState};
+use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::released::deprecated_launch_methods;
 use crate::root::Root;
 use crate::spec::PortForward;
 use features::Features;
+use point::{Pieces, Sink};
 
 /// Time for a guard to record the exit after a kill order. After that the guard is killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,6 +111,8 @@ pub struct QemuDriver {
     children: Mutex<Vec<Child>>,
     /// Guards that the last `list` found alive.
     watched: Mutex<Vec<ProcessIdentity>>,
+    /// Points of running guests that are being read.
+    point_slots: point::Slots,
     /// Socket pair that ends `wait_change` after a launch or a removal in this process: one byte is enough.
     wake: (UnixStream, UnixStream),
 }
@@ -126,6 +132,7 @@ impl QemuDriver {
             features: Mutex::new(None),
             children: Mutex::new(vec![]),
             watched: Mutex::new(vec![]),
+            point_slots: point::Slots::default(),
             wake,
         })
     }
@@ -270,6 +277,57 @@ impl Driver for QemuDriver {
 
     fn halt(&self, vm: &str) -> Option<Halt> {
         self.root.folder(vm)?.halt()
+    }
+
+    fn read_point(
+        &self,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<GuestActivity, GuestError> {
+        self.read_any_point(launch, tracking, sink)
+    }
+
+    fn end_point(&self, vm: &str) -> Result<(), GuestError> {
+        self.end_earlier_points(vm)
+    }
+
+    fn create_volume(&self, volume: &Volume) -> Result<(), GuestError> {
+        Ok(self.create_empty_volume(volume)?)
+    }
+
+    fn plug_volumes(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
+        self.plug_all(vm, volumes)
+    }
+
+    fn volume_mounts(&self, vm: &str, volume: &str) -> Result<Option<Vec<String>>, GuestError> {
+        self.mounts_of(vm, volume)
+    }
+
+    fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
+        self.unplug(vm, volume)
+    }
+
+    fn read_stored(&self, disk: &StoredDisk, tracking: Option<&Tracking>, sink: Sink<'_>) -> Result<(), GuestError> {
+        Ok(self.read_stored_disk(disk, tracking, sink)?)
+    }
+
+    fn write_stored(&self, disk: &StoredDisk, content: Pieces<'_>) -> Result<(), GuestError> {
+        Ok(self.write_stored_disk(disk, content)?)
+    }
+
+    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
+        Ok(self.promote_replica(id, vm).inspect(|()| self.wake())?)
+    }
+
+    fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64> {
+        point::bitmaps::marked_bytes(&mut live::monitor(&self.running(vm).ok()?).ok()?, receiver, mark)
+    }
+
+    fn restore_point(&self, launch: &Launch, pieces: Pieces<'_>) -> Result<(), GuestError> {
+        let restored = self.restore_stopped(launch, pieces);
+        self.wake();
+        Ok(restored?)
     }
 
     fn has_disk(&self, vm: &str) -> bool {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::argv::{self, Backends};
 use super::features::Features;
 use super::machine::{Host, Machine, Q35, Room};
+use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
@@ -15,6 +16,7 @@ use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Plan, SEED_
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
+use crate::point::Place;
 use crate::seed;
 use crate::spec::{BaseDisk, DiskFormat};
 
@@ -39,6 +41,10 @@ impl QemuDriver {
         for disk in &launch.disks {
             prepare_disk(folder, disk)?;
         }
+        for volume in &launch.volumes {
+            let sized = self.root.stored(Place::Volumes, &volume.id).and_then(|folder| grow_to(&folder, volume.bytes));
+            sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
+        }
         if let Some(seed) = &launch.seed {
             let authority = launch.login_authority.as_deref();
             seed::write(&folder.path().join(SEED_FILE), seed, authority).map_err(context("write the seed disk"))?;
@@ -51,7 +57,8 @@ impl QemuDriver {
         machine.write(folder).map_err(context("write machine.json"))?;
 
         let has_open_timeout = features.is_none_or(|features| features.has_open_timeout);
-        let backends = Backends { launch, firmware: firmware.as_deref(), has_open_timeout };
+        let volumes = &Place::Volumes.folder(self.root.path());
+        let backends = Backends { launch, firmware: firmware.as_deref(), volumes, has_open_timeout };
         let command_line = argv::command_line(&machine, backends);
         let plan = Plan {
             epoch: launch.epoch,

@@ -15,6 +15,11 @@ commands! {
     GuestFileRead "guest-file-read" { handle: i64, count: usize } -> FileContent;
     GuestFileClose "guest-file-close" { handle: i64 } -> IgnoredAny;
 
+    /// Flushes the guest's file systems, and blocks writes to them. The answer to both commands is their number.
+    GuestFsfreezeFreeze "guest-fsfreeze-freeze" {} -> u64;
+    GuestFsfreezeThaw "guest-fsfreeze-thaw" {} -> u64;
+    GuestGetFsinfo "guest-get-fsinfo" {} -> Vec<FileSystem>;
+
     GuestGetVcpus "guest-get-vcpus" {} -> Vec<Vcpu>;
     GuestSetVcpus "guest-set-vcpus" { vcpus: Vec<Vcpu> } -> IgnoredAny;
     GuestGetMemoryBlocks "guest-get-memory-blocks" {} -> Vec<MemoryBlock>;
@@ -40,6 +45,22 @@ pub(crate) struct InterfaceAddress {
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct FileContent {
     pub(crate) buf_b64: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct FileSystem {
+    pub(crate) mountpoint: String,
+    /// Disks below it, also through LVM or RAID.
+    #[serde(default)]
+    pub(crate) disk: Vec<DiskAddress>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct DiskAddress {
+    pub(crate) bus_type: String,
+    /// On a SCSI bus, the logical unit.
+    pub(crate) unit: i64,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::launch::VOLUMES_MAX;
 use crate::spec::DiskFormat;
 
 /// Node that reads a disk format.
@@ -14,6 +15,8 @@ pub(crate) struct BlockNode {
     pub(crate) read_only: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) discard: Option<Discard>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cache: Option<Cache>,
     pub(crate) file: Storage,
     /// Without a value, QEMU opens the file that the header of a qcow2 image names.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -26,6 +29,23 @@ pub(crate) struct BlockNode {
 pub(crate) enum Discard {
     /// Frees their space.
     Unmap,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct Cache {
+    /// True for a file that need not survive a power loss.
+    pub(crate) no_flush: bool,
+}
+
+/// Points of one guest at a time: a backup, a snapshot or export, and those of its replicas.
+pub(crate) const POINT_SLOTS: usize = 6;
+/// Nodes of one point: the disk, the UEFI variables and the volumes.
+pub(crate) const POINT_NODES: usize = 2 + VOLUMES_MAX;
+
+/// Returns the name of a job of a point, and of the scratch node to which it copies what the guest overwrites.
+pub(crate) fn point_name(slot: usize, index: usize) -> String {
+    format!("point{slot}-{index}")
 }
 
 /// Node with the bytes of an image.
@@ -74,7 +94,7 @@ pub(crate) enum Backing {
 
 impl BlockNode {
     pub(crate) fn new(driver: DiskFormat, file: Storage, read_only: bool) -> Self {
-        Self { driver, node_name: None, read_only, discard: None, file, backing: None }
+        Self { driver, node_name: None, read_only, discard: None, cache: None, file, backing: None }
     }
 
     pub(crate) fn named(self, name: &str) -> Self {

@@ -27,6 +27,7 @@ commands! {
     /// Adds the descriptor that is sent with it to a set.
     AddFd "add-fd" { fdset_id: u32 } -> IgnoredAny;
     RemoveFd "remove-fd" { fdset_id: u32 } -> IgnoredAny;
+    QueryFdsets "query-fdsets" {} -> Vec<Fdset>;
     AddClient "add_client" { protocol: &'static str, fdname: &'static str } -> IgnoredAny;
     QueryVncServers "query-vnc-servers" {} -> Vec<IgnoredAny>;
     QueryChardev "query-chardev" {} -> Vec<Chardev>;
@@ -36,6 +37,35 @@ commands! {
     BlockdevDel "blockdev-del" { node_name: String } -> IgnoredAny;
     /// Sets the size of a disk in bytes.
     BlockResize "block_resize" { node_name: String, size: u64 } -> IgnoredAny;
+
+    /// Carries out several actions at one instant of the guest, or none.
+    Transaction "transaction" { actions: Vec<Action> } -> IgnoredAny;
+    QueryJobs "query-jobs" {} -> Vec<Job>;
+    /// Begins to end a job. An event reports the end.
+    JobCancel "job-cancel" { id: String } -> IgnoredAny;
+
+    QueryNamedBlockNodes "query-named-block-nodes" { flat: bool } -> Vec<NamedNode>;
+    BlockDirtyBitmapRemove "block-dirty-bitmap-remove" { node: String, name: String } -> IgnoredAny;
+
+    NbdServerStart "nbd-server-start" { addr: ServerAddress } -> IgnoredAny;
+    /// Removes the server with all its exports.
+    NbdServerStop "nbd-server-stop" {} -> IgnoredAny;
+    /// Exports a node under its name.
+    BlockExportAdd "block-export-add" {
+        #[serde(rename = "type")] protocol: &'static str,
+        id: String,
+        node_name: String,
+        writable: bool,
+        allocation_depth: bool,
+        #[serde(skip_serializing_if = "Vec::is_empty")] bitmaps: Vec<String>
+    } -> IgnoredAny;
+    /// Begins to remove an export. The mode `hard` closes its connections.
+    BlockExportDel "block-export-del" { id: String, mode: &'static str } -> IgnoredAny;
+
+    /// Lists the children of an object, such as the devices that have an id.
+    QomList "qom-list" { path: &'static str } -> Vec<QomProperty>;
+    AddScsiDisk "device_add" { #[serde(flatten)] disk: ScsiDisk } -> IgnoredAny;
+    DeviceDel "device_del" { id: String } -> IgnoredAny;
 
     QueryCpusFast "query-cpus-fast" {} -> Vec<IgnoredAny>;
     QueryHotpluggableCpus "query-hotpluggable-cpus" {} -> Vec<CpuSlot>;
@@ -50,6 +80,97 @@ commands! {
     AddMemory "object-add" { qom_type: &'static str, id: String, size: u64 } -> IgnoredAny;
     ObjectDel "object-del" { id: String } -> IgnoredAny;
     AddDimm "device_add" { driver: &'static str, memdev: String } -> IgnoredAny;
+}
+
+/// Part of a transaction.
+#[derive(Serialize)]
+#[serde(tag = "type", content = "data", rename_all = "kebab-case", rename_all_fields = "kebab-case")]
+pub(crate) enum Action {
+    /// Starts a job that copies a node. With `sync` set to `none`, it copies only what the guest is about to overwrite.
+    BlockdevBackup {
+        job_id: String,
+        device: String,
+        target: String,
+        sync: &'static str,
+    },
+    /// Adds a bitmap. Unless it is disabled, it marks each range that is written from now on.
+    BlockDirtyBitmapAdd {
+        node: String,
+        name: String,
+        granularity: u64,
+        persistent: bool,
+        disabled: bool,
+    },
+    BlockDirtyBitmapMerge {
+        node: String,
+        target: String,
+        bitmaps: Vec<String>,
+    },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct NamedNode {
+    pub(crate) node_name: String,
+    #[serde(default)]
+    pub(crate) dirty_bitmaps: Vec<Bitmap>,
+    pub(crate) image: NodeImage,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct NodeImage {
+    /// Size in bytes.
+    pub(crate) virtual_size: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct Fdset {
+    pub(crate) fdset_id: u32,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct QomProperty {
+    pub(crate) name: String,
+}
+
+/// Disk on the SCSI controller, for `-device` and for `device_add`.
+#[derive(Serialize)]
+pub(crate) struct ScsiDisk {
+    pub(crate) driver: &'static str,
+    pub(crate) id: String,
+    pub(crate) drive: String,
+    #[serde(rename = "scsi-id")]
+    pub(crate) target: u8,
+    pub(crate) lun: u8,
+    pub(crate) serial: String,
+    /// Linux names the disk by this. QEMU would derive it only from a serial number of at most 20 characters.
+    pub(crate) device_id: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Bitmap {
+    /// Jobs have bitmaps without a name.
+    pub(crate) name: Option<String>,
+    /// True if an earlier QEMU has ended without storing the bitmap.
+    #[serde(default)]
+    pub(crate) inconsistent: bool,
+    /// Bytes that it marks.
+    pub(crate) count: u64,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Job {
+    pub(crate) id: String,
+    pub(crate) status: String,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", content = "data", rename_all = "kebab-case")]
+pub(crate) enum ServerAddress {
+    /// A listening socket, by the name that [`Getfd`] has given it.
+    Fd { str: &'static str },
 }
 
 #[derive(Deserialize)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Byte with which the guest agent marks the end of earlier output, and which resets its parser. JSON never has it.
-pub(super) const AGENT_MARK: u8 = 0xff;
+pub(crate) const AGENT_MARK: u8 = 0xff;
 
 /// Arguments of a command.
 pub(crate) trait Command: Serialize {
@@ -103,6 +103,7 @@ pub(super) enum QemuEvent {
         has_paused: bool,
     },
     Shutdown(ShutdownCause),
+    JobStatusChange,
 }
 
 /// Cause of a shutdown, as the hypervisor reports it.
@@ -171,6 +172,7 @@ impl QemuEvent {
             "SUSPEND" => Self::Suspend,
             "GUEST_PANICKED" => Self::GuestPanicked,
             "BLOCK_IO_ERROR" => Self::BlockIoError { has_paused: data.action.as_deref() == Some("stop") },
+            "JOB_STATUS_CHANGE" => Self::JobStatusChange,
             "SHUTDOWN" => Self::Shutdown(match data.reason.as_deref() {
                 Some("guest-shutdown") => ShutdownCause::GuestShutdown,
                 Some("guest-reset") => ShutdownCause::GuestReset,

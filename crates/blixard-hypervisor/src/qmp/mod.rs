@@ -18,7 +18,7 @@ mod monitor;
 mod session;
 mod settle;
 
-pub(crate) use message::{Request, ShutdownCause, answer_in};
+pub(crate) use message::{AGENT_MARK, Request, ShutdownCause, answer_in};
 pub(crate) use monitor::{Event, Monitor, decode};
 pub(crate) use session::Session;
 pub(crate) use settle::Settling;

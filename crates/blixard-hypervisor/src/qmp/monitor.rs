@@ -4,8 +4,9 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
+use super::block::{POINT_NODES, POINT_SLOTS, point_name};
 use super::client::Client;
-use super::commands::{Cont, QmpCapabilities, QueryStatus, Quit, SystemPowerdown, SystemWakeup};
+use super::commands::{Cont, JobCancel, QmpCapabilities, QueryStatus, Quit, SystemPowerdown, SystemWakeup};
 use super::message::{Message, QemuEvent, Reply, Request, ShutdownCause};
 use super::settle::{Progress, Settling, Switch};
 
@@ -81,6 +82,13 @@ impl Monitor {
     /// Resumes a paused guest.
     pub(crate) fn resume(&mut self) {
         self.execute(&Request::new(&Cont {}));
+    }
+
+    /// Cancels the jobs of all points. The guest's writes then no longer need space for copies.
+    pub(crate) fn cancel_points(&mut self) {
+        for id in (0..POINT_SLOTS).flat_map(|slot| (0..POINT_NODES).map(move |index| point_name(slot, index))) {
+            self.execute(&Request::new(&JobCancel { id }));
+        }
     }
 
     /// Wakes a guest that has suspended itself.
@@ -161,6 +169,7 @@ impl Monitor {
             Message::Event(QemuEvent::GuestPanicked) => Some(Event::Panicked),
             Message::Event(QemuEvent::BlockIoError { has_paused }) => has_paused.then_some(Event::Paused),
             Message::Event(QemuEvent::Shutdown(cause)) => Some(Event::Shutdown(cause)),
+            Message::Event(QemuEvent::JobStatusChange) => None,
         }
     }
 

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use super::agent::GuestSyncDelimited;
 use super::client::{Client, too_long};
-use super::commands::{HumanMonitorCommand, QmpCapabilities};
-use super::message::{AGENT_MARK, Command, Message, Reply, Request};
+use super::commands::{HumanMonitorCommand, JobCancel, QmpCapabilities, QueryJobs};
+use super::message::{AGENT_MARK, Command, Message, QemuEvent, Reply, Request};
 
 /// Maximum size of all answers of a session. The largest ones list the interfaces of a guest with many containers.
 const ANSWERS_BYTES_MAX: usize = 1 << 20;
 
-/// Connection that carries one command at a time. It skips events, which the guard handles.
+/// Connection that carries one command at a time. It waits for the events of jobs, and skips all others.
 pub(crate) struct Session {
     client: Client,
     deadline: Instant,
@@ -63,6 +63,26 @@ impl Session {
     /// Executes a command of the text monitor. Returns the text that it prints.
     pub(crate) fn execute_text(&mut self, command: &str) -> io::Result<String> {
         Ok(self.execute(&HumanMonitorCommand { command_line: command.to_owned() })?.trim().to_owned())
+    }
+
+    /// Returns QEMU's name for the status of a job, or none if there is no such job.
+    pub(crate) fn job_status(&mut self, id: &str) -> io::Result<Option<String>> {
+        Ok(self.execute(&QueryJobs {})?.into_iter().find(|job| job.id == id).map(|job| job.status))
+    }
+
+    /// Cancels a job, and waits until it is gone. Succeeds if there is no such job.
+    pub(crate) fn end_job(&mut self, id: &str) -> io::Result<()> {
+        // QEMU refuses this for a job that has ended or is ending. After any other failure, the query fails too.
+        let _ = self.execute(&JobCancel { id: id.to_owned() });
+        while self.job_status(id)?.is_some() {
+            while !matches!(self.message()?, Message::Event(QemuEvent::JobStatusChange)) {}
+        }
+        Ok(())
+    }
+
+    /// Returns true once the session's time is over.
+    pub(crate) fn is_late(&self) -> bool {
+        Instant::now() >= self.deadline
     }
 
     fn reply(&mut self) -> io::Result<Reply> {

@@ -3,6 +3,20 @@
 marker=/var/lib/cloud/instance/blixard-login-allowed
 [ ! -e $marker ] || exit 0
 
+# A clone, or an image that was made from a VM, has the authority and the machine id of its original. cloud-init adds
+# the authority of this VM later in this boot.
+keys=/root/.ssh/authorized_keys
+authority='^cert-authority,from="10.0.2.2" '
+if [ ! -e /var/lib/cloud/instance/sem/config_write_files ] && grep -qs "$authority" $keys; then
+    sed -i "/$authority/d" $keys
+    if [ -s /etc/machine-id ]; then
+        tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
+        [ -L /var/lib/dbus/machine-id ] || rm -f /var/lib/dbus/machine-id
+        # The journal has a folder for each machine id.
+        systemctl --no-block try-restart systemd-journald 2>/dev/null
+    fi
+fi
+
 uses_pam() {
     { [ -e /etc/pam.d/sshd ] || [ -e /usr/lib/pam.d/sshd ]; } &&
         grep -Eiqs '^UsePAM +yes' /etc/ssh/sshd_config /etc/ssh/sshd_config.d/*.conf /usr/etc/ssh/sshd_config

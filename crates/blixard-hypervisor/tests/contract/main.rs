@@ -9,6 +9,7 @@ mod host;
 mod lazy;
 mod leftover;
 mod live;
+mod points;
 mod qemu;
 mod released;
 mod suite;
@@ -40,6 +41,7 @@ fn main() -> ExitCode {
         .chain(leftover::cases())
         .chain(lazy::cases())
         .chain(live::cases())
+        .chain(points::cases())
         .chain(released::cases());
     let cases: Vec<Case> =
         cases.filter(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word.as_str()))).collect();

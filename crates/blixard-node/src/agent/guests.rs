@@ -11,11 +11,11 @@ use blixard_core::{
     Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Observed, Phase, PublishedPort,
     State, Vm, VmId,
 };
-use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd};
+use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd, Volume};
 use futures::StreamExt;
 
 use super::Agent;
-use super::launch::{disk_bytes, port_forwards};
+use super::launch::{disk_bytes, listed_volumes, port_forwards};
 use blixard_runtime::clock;
 
 /// Time between two visits of a guest whose first boot may still be in progress.
@@ -30,7 +30,7 @@ const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
 const VISITS_MAX: usize = 8;
 
 /// Launch of a guest, and the parts of its spec that can change while it runs.
-type Wanted = (Observed, Vec<PublishedPort>, u64, GuestSize);
+type Wanted = (Observed, Vec<PublishedPort>, u64, GuestSize, Vec<Volume>);
 
 /// Schedule of the visits of one guest.
 struct Visits {
@@ -73,7 +73,16 @@ impl Agent {
         let wanted = |vm: &Vm| {
             let observed = vm.observed.clone().filter(|observed| observed.phase == Phase::Running)?;
             let definition = state.definition(vm);
-            Some((vm.id, (observed, definition.ports().copied().collect(), definition.disk_mib(), definition.size())))
+            Some((
+                vm.id,
+                (
+                    observed,
+                    definition.ports().copied().collect(),
+                    definition.disk_mib(),
+                    definition.size(),
+                    listed_volumes(state, vm.id),
+                ),
+            ))
         };
         state.vms_on(self.inner.me).filter_map(wanted).collect()
     }
@@ -98,7 +107,12 @@ impl Agent {
         };
         let is_configured = |report: &GuestReport| report.cloud_init.as_ref().is_some_and(|init| init.is_finished);
         let is_done = report.as_ref().is_some_and(is_configured) || visits.first.elapsed() > FIRST_BOOT_MAX;
-        let is_slow = is_done || matches!(adjusted, Err(GuestError::Unsupported));
+        let is_slow = match adjusted {
+            Err(GuestError::Unsupported) => true,
+            // A volume may still be open for the point of a replica.
+            Err(_) => visits.first.elapsed() > FIRST_BOOT_MAX,
+            Ok(()) => is_done,
+        };
         visits.next = Instant::now() + if is_slow { VISIT_EVERY } else { VISIT_EVERY_AT_FIRST };
         let is_news = |report: &GuestReport| {
             self.inner.raft.read(|state| state.level >= FeatureLevel::SECOND && state.guests.get(&vm) != Some(report))
@@ -112,14 +126,15 @@ impl Agent {
         }
     }
 
-    /// Gives a running guest the ports and the disk size that the replica has for its vm.
+    /// Gives a running guest the ports, the disk size and the volumes that the replica has for its vm.
     pub(crate) async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
         let devices = self.inner.raft.read(|state| {
             let definition = state.definition(state.vms.get(&vm)?);
             Some((port_forwards(&definition), disk_bytes(&definition)))
         });
         let (publish, disk_bytes) = devices.ok_or(GuestError::NotRunning)?;
-        self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await
+        self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await?;
+        self.plug_volumes(vm).await
     }
 
     /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.

@@ -4,7 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use anyhow::Context;
-use blixard_core::{BootMode, ConfigFile, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm, VmDefinition, VmId};
+use blixard_core::{
+    BootMode, ConfigFile, DiskId, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm, VmDefinition, VmId, Volume,
+};
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
 use hypervisor::{
@@ -26,7 +28,7 @@ pub(super) struct LaunchNumbers {
 /// Files of a VM's image on this host.
 pub(super) struct ImageFiles {
     kernel: Option<Kernel>,
-    disk: Option<BaseDisk>,
+    pub(super) disk: Option<BaseDisk>,
 }
 
 /// Finds the files of a VM's image in the blob store. For a VM that boots lazily from an incomplete image, it starts a
@@ -77,10 +79,20 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
     for disk in &mut launch.disks {
         disk.may_create = !state.is_disk_made(id);
     }
+    launch.volumes = listed_volumes(state, id);
     launch.uefi = mode.firmware == Firmware::Uefi;
     launch.screen = mode.cdrom || definition.screen;
     launch.login_authority = login_authority::trusted(state, vm).map(|login| login_authority::line(login, id));
     Some(launch)
+}
+
+/// Describes the volumes that a VM lists, and whose files are ready.
+pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume> {
+    state.ready_volumes(vm).filter(|(_, volume)| !state.is_detaching(volume)).map(volume_of).collect()
+}
+
+pub(super) fn volume_of((id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
+    hypervisor::Volume::new(id.to_string(), volume.serial.as_str(), volume.definition.size.0 << 20)
 }
 
 /// Rejects a vm that no driver would launch, before it is created.

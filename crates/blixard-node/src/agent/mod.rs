@@ -13,6 +13,7 @@
 //!                                    observe -> reconcile -> execute
 //! ```
 
+mod at_rest;
 mod cache;
 mod execute;
 mod guests;
@@ -23,6 +24,7 @@ mod prefetch;
 mod requests;
 mod sources;
 mod verify;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
@@ -80,6 +82,8 @@ struct Inner {
     verifying: Arc<tokio::sync::Mutex<()>>,
     /// Held while reports are proposed. Only one batch is in progress, so that no report is proposed twice.
     reporting: Arc<tokio::sync::Mutex<()>>,
+    /// Held from a look at a VM's volumes until its guest has them, so that a released volume is not given to it again.
+    plugging: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// State of the work in progress. It is lost with the process, and the next observations restore it.
@@ -164,6 +168,7 @@ impl Agent {
             ordering: Default::default(),
             verifying: Arc::default(),
             reporting: Arc::default(),
+            plugging: Arc::default(),
         };
         Self { inner: Arc::new(inner) }
     }

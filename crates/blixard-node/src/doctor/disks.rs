@@ -1,16 +1,28 @@
-//! Checks of the disks of VMs on a node: those that are missing, and files that the cluster has no record of.
+//! Checks of the disks on a node: those that are missing or lack copies, and files that the cluster has no record of.
 
-use blixard_core::{VmId, VmName};
+use std::path::PathBuf;
+
+use blixard_core::{GroupName, NodeId, VmId, VmName};
 
 use super::Finding;
 
 /// Differences between a node's files and the records of disks.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Disks {
     /// VMs of this node whose disk was made, and is no longer there.
     pub(crate) missing: Vec<(VmName, VmId)>,
-    /// VMs that have a folder on this node, but are not placed here.
-    pub(crate) strays: Vec<VmId>,
+    /// Folders below `vms/` of disks that are not placed here.
+    pub(crate) strays: Vec<PathBuf>,
+    /// VMs and volumes of this node that have neither a backup nor a whole replica.
+    pub(crate) single_copies: Vec<GroupName>,
+    /// Those for which no node takes a replica.
+    pub(crate) few_replicas: Vec<GroupName>,
+    /// Their replicas that have fallen behind.
+    pub(crate) behind: Vec<(GroupName, NodeId)>,
+    /// VMs of this node whose last backup has failed, with the reason.
+    pub(crate) failed_backups: Vec<(VmName, String)>,
+    /// Reasons why this node cannot create, detach, promote or delete a disk.
+    pub(crate) failed_duties: Vec<String>,
 }
 
 impl Disks {
@@ -23,13 +35,52 @@ impl Disks {
                 format!("restore its file disk.qcow2 there, or give it up with `blixard vm delete {name}`"),
             )
         });
-        let strays = self.strays.iter().map(|id| {
+        let duties = self.failed_duties.iter().map(|reason| {
+            Finding::failure(
+                "disks",
+                format!("work on a volume or replica fails: {reason}"),
+                "remove the cause; the node tries again",
+            )
+        });
+        let strays = self.strays.iter().map(|folder| {
             Finding::warning(
                 "disks",
-                format!("vms/{id} in the data directory belongs to no VM of this node, and may hold a disk"),
+                format!(
+                    "vms/{} in the data directory belongs to no VM of this node, and may hold a disk",
+                    folder.display()
+                ),
                 "copy what you need, then delete the folder; until then, the node may keep images that it does not use",
             )
         });
-        missing.chain(strays)
+        let failed = self.failed_backups.iter().map(|(name, reason)| {
+            Finding::warning(
+                "backups",
+                format!("the last backup of VM {name} has failed: {reason}"),
+                format!("remove the cause; `blixard backup create {name}` then tries again at once"),
+            )
+        });
+        let few = self.few_replicas.iter().map(|name| {
+            Finding::warning(
+                "replicas",
+                format!("{name} has fewer replicas than it should"),
+                "a replica needs another node that answers, with disk space and with the labels that the VM requires",
+            )
+        });
+        let behind = self.behind.iter().map(|(name, node)| {
+            let kind = if name.vm().is_some() { "vm" } else { "volume" };
+            Finding::warning(
+                "replicas",
+                format!("the replica of {name} on node {node} has fallen behind"),
+                format!("`blixard {kind} status {}` shows its age and the cause", name.as_str()),
+            )
+        });
+
+        // This is no warning, because many VMs need no copy, and scripts rely on the exit code.
+        let names: Vec<String> = self.single_copies.iter().map(ToString::to_string).collect();
+        let single = (!names.is_empty()).then(|| {
+            let advice = "`blixard vm set` makes copies with --replicas or --backup";
+            Finding::ok("backups", format!("only this node has the data of {}; {advice}", names.join(", ")))
+        });
+        missing.chain(duties).chain(strays).chain(failed).chain(few).chain(behind).chain(single)
     }
 }

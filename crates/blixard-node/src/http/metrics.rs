@@ -106,6 +106,46 @@ fn cluster_contents(now: &mut Registry, state: &State, me: NodeId, contacts: &No
     }
     now.register("vms", "VMs of the cluster by phase; those of nodes that do not answer are unknown", vms);
     gauge(now, "vms_placed", "Vms placed on this node", state.vms_on(me).count() as u64);
+    backups(now, state, me);
+    replicas(now, state, me);
+}
+
+/// Adds the replicas of the VMs and volumes on this node.
+fn replicas(now: &mut Registry, state: &State, me: NodeId) {
+    let replicas = Family::<Labels<1>, Gauge>::default();
+    let add = |name: String, count: usize| replicas.get_or_create(&[("state", name.into())]).inc_by(count as i64);
+    for name in ["missing", "copying", "stalled", "whole", "lagging"] {
+        add(name.to_owned(), 0);
+    }
+    for group in state.groups_on(me) {
+        let existing = state.replicas_of(&group);
+        add("missing".to_owned(), usize::from(group.replicas).saturating_sub(existing.len()));
+        for replica in existing.values() {
+            add(replica.to_string(), 1);
+        }
+    }
+    now.register("replicas", "Replicas of this node's VMs and volumes by state; missing ones have no node", replicas);
+}
+
+/// Adds the backups of the VMs on this node that have a schedule or a backup.
+fn backups(now: &mut Registry, state: &State, me: NodeId) {
+    let (times, failing) = (Family::<Labels<1>, Gauge>::default(), Family::<Labels<1>, Gauge>::default());
+    for vm in state.vms_on(me) {
+        let points = state.points_of(vm.id);
+        if state.definition(vm).backup.is_some() || points.last_backup.is_some() || points.backup_failure.is_some() {
+            let label = [("vm", vm.name.to_string().into())];
+            let seconds = points.last_backup.as_ref().map_or(0, |last| last.point.created_at.0 / 1000);
+            times.get_or_create(&label).set(i64::try_from(seconds).unwrap_or(i64::MAX));
+            failing.get_or_create(&label).set(i64::from(points.backup_failure.is_some()));
+        }
+    }
+    now.register_with_unit(
+        "vm_backup_timestamp",
+        "Time of the newest backup of a VM; 0 without one",
+        Unit::Seconds,
+        times,
+    );
+    now.register("vm_backup_failing", "1 if the last backup of a VM has failed", failing);
 }
 
 /// Adds the traffic of the network endpoint.

@@ -33,6 +33,8 @@ use crate::http;
 use crate::lazy::LazyDisks;
 use crate::logs::Logs;
 use crate::notify::{Notifier, watch_disk};
+use crate::points::{PointServices, PointWorker};
+use crate::replicas::{ReplicaServices, Replicas};
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use blixard_blobs::Direction;
@@ -61,6 +63,8 @@ pub(super) struct Services {
     shares: Shares,
     driver: Arc<dyn Driver>,
     agent: Agent,
+    points: PointWorker,
+    replicas: Replicas,
     catalogs: Catalogs,
     history: History,
     pub(super) logs: Logs,
@@ -88,6 +92,24 @@ impl Services {
         let agent_services =
             AgentServices { images: images.clone(), transfers: transfers.clone(), disks, driver: driver.clone() };
         let agent = Agent::new(config.id, raft.clone(), agent_services, metrics.clone());
+        let points = PointWorker::new(PointServices {
+            me: config.id,
+            raft: raft.clone(),
+            images: images.clone(),
+            agent: agent.clone(),
+            driver: driver.clone(),
+            vms: data.join(VMS_DIR),
+        });
+        let replicas = Replicas::new(ReplicaServices {
+            me: config.id,
+            raft: raft.clone(),
+            transport: transport.clone(),
+            transfers: transfers.clone(),
+            agent: agent.clone(),
+            points: points.clone(),
+            driver: driver.clone(),
+            vms: data.join(VMS_DIR),
+        });
         let catalog_services = CatalogServices {
             raft: raft.clone(),
             transport: transport.clone(),
@@ -112,6 +134,8 @@ impl Services {
             catalogs: catalogs.clone(),
             agent: agent.clone(),
             driver: driver.clone(),
+            points: points.clone(),
+            replicas: replicas.clone(),
             contact: signals.contact.subscribe(),
             liveness: signals.liveness.clone(),
             metrics,
@@ -131,6 +155,8 @@ impl Services {
             shares,
             driver,
             agent,
+            points,
+            replicas,
             catalogs,
             history,
             logs,
@@ -187,6 +213,8 @@ impl Services {
         tasks.keep("connections", self, |s| keep_connections(s.config.id, s.core.raft, s.core.transport));
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
+        tasks.keep("points", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.points.run()));
+        tasks.keep("replicas", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run()));
         if let Some(dashboard) = &self.dashboard {
             let state = (dashboard.clone(), self.server.local(), self.config.id);
             tasks.keep("dashboard", &state, |(dashboard, api, node)| dashboard.run(api, node));
@@ -209,6 +237,7 @@ impl Services {
             (Protocol::Api, self.server.handler()),
             (Protocol::Join, join::handler(raft.clone(), transport.clone(), metrics.clone())),
             (Protocol::Share, self.shares.handler()),
+            (Protocol::Replicas, self.replicas.handler()),
         ];
         handlers.extend(documents.handlers());
         if self.config.shares_images() {

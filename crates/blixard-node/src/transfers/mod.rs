@@ -398,6 +398,10 @@ impl Transfers {
         self.shared.queue().status(image)
     }
 
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.shared.queue().is_urgent()
+    }
+
     /// Notifies when a transfer begins, ends, or changes in anything but its progress.
     pub(crate) fn changed(&self) -> watch::Receiver<()> {
         self.shared.changed.subscribe()

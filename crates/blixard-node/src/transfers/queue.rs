@@ -301,6 +301,11 @@ impl Queue {
     }
 
     /// Returns all transfers, in the order in which they are processed: the running ones first.
+    /// Returns true while a transfer runs that a guest, a VM or a user waits for.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.list().iter().any(|(_, status)| status.state == TransferState::Running && status.priority > Priority::Copy)
+    }
+
     pub(super) fn list(&self) -> Vec<(ImageId, TransferStatus)> {
         let mut ids: Vec<_> = self.transfers.iter().collect();
         ids.sort_by_key(|(_, transfer)| {

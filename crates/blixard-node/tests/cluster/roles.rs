@@ -111,6 +111,32 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("POST", "/v1/vms/{name}/login", Operator),
     ("GET", "/v1/vms/{name}/tunnel", Operator),
     ("GET", "/v1/vms/{name}/screen", Operator),
+    ("GET", "/v1/vms/{name}/points", Viewer),
+    ("GET", "/v1/vms/{name}/progress", Viewer),
+    ("PUT", "/v1/vms/{name}/snapshots/{snapshot}", Operator),
+    ("DELETE", "/v1/vms/{name}/snapshots/{snapshot}", Operator),
+    ("POST", "/v1/vms/{name}/snapshots/{snapshot}/restore", Operator),
+    ("POST", "/v1/vms/{name}/clone", Operator),
+    ("GET", "/v1/vms/{name}/disk", Operator),
+    ("POST", "/v1/vms/{name}/backups", Operator),
+    ("GET", "/v1/targets", Viewer),
+    ("PUT", "/v1/targets/{target}", Admin),
+    ("DELETE", "/v1/targets/{target}", Admin),
+    ("GET", "/v1/targets/{target}/backups", Viewer),
+    ("POST", "/v1/targets/{target}/verify", Operator),
+    ("DELETE", "/v1/targets/{target}/backups/{backup}", Admin),
+    ("POST", "/v1/targets/{target}/backups/{backup}/image", Operator),
+    ("POST", "/v1/targets/{target}/backups/{backup}/restore", Operator),
+    ("GET", "/v1/volumes", Viewer),
+    ("GET", "/v1/volumes/{volume}", Viewer),
+    ("PUT", "/v1/volumes/{volume}", Operator),
+    ("DELETE", "/v1/volumes/{volume}", Operator),
+    ("GET", "/v1/vms/{name}/mounts", Viewer),
+    ("POST", "/v1/vms/{name}/unplug", Operator),
+    ("GET", "/v1/vms/{name}/replicas", Viewer),
+    ("GET", "/v1/volumes/{volume}/replicas", Viewer),
+    ("POST", "/v1/vms/{name}/failover", Operator),
+    ("POST", "/v1/volumes/{volume}/failover", Operator),
 ];
 
 /// Connects to a node, and retries until the node knows the key.
@@ -162,6 +188,10 @@ fn filled(path: &str) -> String {
         .replace("{token}", &"0".repeat(16))
         .replace("{client}", &"0".repeat(64))
         .replace("{name}", "nothing")
+        .replace("{snapshot}", "nothing")
+        .replace("{target}", "nothing")
+        .replace("{volume}", "nothing")
+        .replace("{backup}", &"0".repeat(16))
         .replace("{part}", "disk")
         .replace("{document}", "nothing")
         .replace("{share}", &"0".repeat(16))
@@ -328,7 +358,9 @@ async fn each_key_gives_access_only_to_its_protocols() {
     let client = endpoint(key, node).await;
     let member = endpoint(load_or_create_key(&configs[1].data_dir.join("node.key")).unwrap(), node).await;
     let unknown = endpoint(SecretKey::generate(), node).await;
-    for protocol in [Protocol::Raft, Protocol::Peer, Protocol::Blobs, Protocol::Documents, Protocol::Values] {
+    for protocol in
+        [Protocol::Raft, Protocol::Peer, Protocol::Blobs, Protocol::Documents, Protocol::Values, Protocol::Replicas]
+    {
         for transport in [&client, &unknown] {
             let why = refused(transport, node, protocol).await;
             assert!(why.contains("this key is not a member"), "{protocol:?}: {why}");

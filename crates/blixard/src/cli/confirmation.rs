@@ -16,10 +16,22 @@ pub(super) struct Confirmation {
     yes: bool,
 }
 
+fn has_terminal() -> bool {
+    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
+}
+
 impl Confirmation {
+    /// Like [`Self::ask`], for a fact that only the user can know. So it fails if it cannot ask.
+    pub(super) async fn require(self, question: &str) -> anyhow::Result<()> {
+        if !self.yes && !has_terminal() {
+            bail!(Failure::usage(output::clean(question)).next_step("confirm it with --yes; nothing was changed"));
+        }
+        self.ask(question).await
+    }
+
     /// Fails when the user is asked and does not agree.
     pub(super) async fn ask(self, question: &str) -> anyhow::Result<()> {
-        if self.yes || !(io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()) {
+        if self.yes || !has_terminal() {
             return Ok(());
         }
         output::note(&format!("{} [y/N]", output::clean(question)));

@@ -29,6 +29,11 @@ pub(super) fn is_stdio(path: &Path) -> bool {
     path == Path::new(STDIO)
 }
 
+/// Returns the folder for temporary files of the size of a disk.
+pub(super) fn scratch_folder() -> PathBuf {
+    std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty()).unwrap_or(SCRATCH_FOLDER.into()).into()
+}
+
 /// File or standard input, opened for an upload.
 pub(super) struct Source {
     reader: Box<dyn AsyncRead + Send + Unpin>,
@@ -91,10 +96,10 @@ impl Source {
         if source.bytes_total.is_none() {
             return Ok(source);
         }
-        let folder = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty()).unwrap_or(SCRATCH_FOLDER.into());
+        let folder = scratch_folder();
         let (path, line) = (path.to_owned(), StatusLine::start());
         let report = move |step: &str, bytes| line.set(&format!("{step}: {}", output::bytes(bytes)));
-        match tokio::task::spawn_blocking(move || unpack_disk(&path, Path::new(&folder), &report)).await? {
+        match tokio::task::spawn_blocking(move || unpack_disk(&path, &folder, &report)).await? {
             Ok(None) => Ok(source),
             Ok(Some(disk)) => {
                 Ok(Self { bytes_total: Some(disk.metadata()?.len()), reader: Box::new(File::from_std(disk)), ..source })

@@ -39,6 +39,7 @@ pub(super) enum Verb {
   blixard image import https://example.org/disk.qcow2 --checksum https://example.org/SHA256SUMS
   blixard image import --name debian debian-12.qcow2
   blixard image import --name debian-2 debian-12.7.qcow2 --base debian
+  blixard image import --name golden --from-vm prepared
   zcat disk.raw.gz | blixard image import --name appliance -
   blixard image import --name tiny --kernel vmlinuz --initrd initrd.gz --cmdline \"console=ttyS0\"")]
     Import(import::Import),
@@ -285,12 +286,22 @@ async fn export(client: &Client, name: &ImageName, part: Option<PartName>, file:
             }
         },
     };
+    download_part(client, name, (part.word(), content), file).await
+}
+
+/// Writes the part of an image that has this word to a file.
+pub(super) async fn download_part(
+    client: &Client,
+    name: &ImageName,
+    (word, part): (&str, Part),
+    file: &Path,
+) -> anyhow::Result<()> {
     let sink = Sink::open(file).await?;
-    let stream = Box::pin(client.export_image(name, part.word()).await?);
-    let bar = ByteBar::start(&format!("{name} {}", part.word()), Some(content.bytes));
-    let written = sink.write_all(stream, content.bytes, &bar).await;
+    let stream = Box::pin(client.export_image(name, word).await?);
+    let bar = ByteBar::start(&format!("{name} {word}"), Some(part.bytes));
+    let written = sink.write_all(stream, part.bytes, &bar).await;
     bar.remove();
-    written.with_context(|| format!("export the {} of image {name}", part.word()))
+    written.with_context(|| format!("export the {word} of image {name}"))
 }
 
 /// Returns the parts of an image, in the order in which all output lists them.

@@ -7,6 +7,7 @@
 mod api;
 mod apply;
 mod audit;
+mod backup;
 mod catalog;
 mod client;
 mod cluster;
@@ -15,6 +16,7 @@ mod confirmation;
 mod connect;
 mod context;
 mod discover;
+mod disk_export;
 mod dns;
 mod doc;
 mod doctor;
@@ -24,6 +26,7 @@ mod files;
 mod image;
 mod interrupt;
 mod inventory;
+mod jobs;
 mod level;
 mod log;
 mod logs;
@@ -35,6 +38,7 @@ mod peer;
 mod progress;
 mod recover;
 mod relay;
+mod replicas;
 mod share;
 mod shell;
 mod status;
@@ -47,6 +51,7 @@ mod upgrade;
 mod usage;
 mod values;
 mod vm;
+mod volume;
 mod voters;
 
 use std::ffi::OsString;
@@ -157,6 +162,12 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Create, run and watch virtual machines.
     #[command(subcommand)]
     Vm(vm::Verb),
+    /// Create disks for data that outlive VMs, and attach them.
+    #[command(subcommand)]
+    Volume(volume::Verb),
+    /// Make, list, verify and restore backups of VMs, in an S3 bucket or a folder.
+    #[command(subcommand)]
+    Backup(backup::Verb),
     /// Create and change the VMs that a file describes, and import their images.
     #[command(after_help = "Examples:
   blixard apply -f cluster.yaml --dry-run     show what would change, and when it would apply
@@ -257,7 +268,8 @@ impl Verb {
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
             Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
             Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top | Self::Ui(_) => false,
-            Self::Apply(_) | Self::Export(_) | Self::Inventory(_) => false,
+            Self::Apply(_) | Self::Export(_) | Self::Inventory(_) | Self::Volume(_) => false,
+            Self::Backup(verb) => matches!(verb, backup::Verb::Extract { .. }),
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
             Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
@@ -370,6 +382,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Peer(verb) => ask(&full_name, peer::run(node, verb)),
         Verb::Transfer(verb) => ask(&full_name, transfer::run(node, verb)),
         Verb::Vm(verb) => ask(&full_name, vm::run(node, verb)),
+        Verb::Volume(verb) => ask(&full_name, volume::run(node, verb)),
+        Verb::Backup(verb) => ask(&full_name, backup::run(node, verb)),
         Verb::Apply(arguments) => ask(&full_name, apply::run(node, arguments)),
         Verb::Export(arguments) => ask(&full_name, apply::export(node, arguments)),
         Verb::Inventory(arguments) => ask(&full_name, inventory::run(node, arguments)),

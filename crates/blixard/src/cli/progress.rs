@@ -87,6 +87,11 @@ impl ByteBar {
         self.0.set_position(bytes_done);
     }
 
+    /// Sets the number of all bytes, for a bar that was started with one.
+    pub(super) fn set_total(&self, bytes_total: u64) {
+        self.0.set_length(bytes_total);
+    }
+
     /// Replaces the text before the bar.
     pub(super) fn set_label(&self, label: &str) {
         self.0.set_message(clean(label));

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use blixard_api::Target;
+use blixard_core::limits::REPLICAS_MAX;
 use blixard_core::{Mebibytes, NodeId, RestartPolicy};
 use blixard_node::transport::{Domain, Ticket};
 
@@ -175,6 +176,12 @@ pub(super) fn restart_policy(text: &str) -> Result<RestartPolicy, String> {
         }
         policy => Ok(policy),
     }
+}
+
+/// Parses a number of replicas.
+pub(super) fn replicas(text: &str) -> Result<u8, String> {
+    let count = text.parse().ok().filter(|count| usize::from(*count) <= REPLICAS_MAX);
+    count.ok_or_else(|| format!("expected a number from 0 to {REPLICAS_MAX}"))
 }
 
 #[cfg(test)]

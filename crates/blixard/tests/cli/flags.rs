@@ -37,20 +37,24 @@ fn every_command_shows_examples() {
         groups.extend(inner.into_iter().map(|verb| [group.clone(), vec![verb]].concat()));
     }
     seen.sort();
-    let expected = "api openapi|api proxy|apply|catalog follow|catalog list|catalog publish|catalog pull|catalog \
-                    unfollow|catalog withdraw|client id|cluster clients|cluster discover|cluster dns-record|cluster \
-                    grant|cluster join|cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster \
-                    rotate-logins|cluster set|cluster status|cluster token \
-                    create|cluster token list|cluster token revoke|cluster transfer-leader|cluster upgrade|cluster \
-                    voters|completions|config show|context add|context list|context remove|context show|context \
-                    use|doc create|doc delete|doc export|doc get|doc join|doc leave|doc list|doc ls|doc set|doc \
-                    share|doc watch|doctor|events|export|fetch|image cache|image delete|image explain|image export|image \
-                    fetch|image gc|image import|image list|image pin|image search|image show|image unpin|image verify|\
-                    inventory|logs export|net check|node|notify add|notify list|notify remove|notify test|peer list|peer path|peer \
-                    ping|peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer \
-                    limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm \
-                    console|vm cp|vm create|vm delete|vm exec|vm explain|vm forward|vm list|vm logs|vm rename|vm \
-                    restart|vm screen|vm set|vm ssh|vm start|vm status|vm stop";
+    let expected = "api openapi|api proxy|apply|backup create|backup delete|backup extract|backup list|\
+                    backup restore|backup target add|backup target list|backup target remove|backup verify|\
+                    catalog follow|catalog list|catalog publish|catalog pull|catalog unfollow|catalog withdraw|\
+                    client id|cluster clients|cluster discover|cluster dns-record|cluster grant|cluster join|\
+                    cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster rotate-logins|\
+                    cluster set|cluster status|cluster token create|cluster token list|cluster token revoke|\
+                    cluster transfer-leader|cluster upgrade|cluster voters|completions|config show|context add|\
+                    context list|context remove|context show|context use|doc create|doc delete|doc export|doc get|\
+                    doc join|doc leave|doc list|doc ls|doc set|doc share|doc watch|doctor|events|export|fetch|\
+                    image cache|image delete|image explain|image export|image fetch|image gc|image import|\
+                    image list|image pin|image search|image show|image unpin|image verify|inventory|logs export|\
+                    net check|node|notify add|notify list|notify remove|notify test|peer list|peer path|peer ping|\
+                    peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer limit|transfer list|\
+                    transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm clone|vm console|\
+                    vm cp|vm create|vm delete|vm exec|vm explain|vm export-disk|vm failover|vm forward|vm list|vm logs|\
+                    vm rename|vm restart|vm screen|vm set|vm snapshot create|vm snapshot delete|vm snapshot list|\
+                    vm snapshot restore|vm ssh|vm start|vm status|vm stop|volume attach|\
+                    volume create|volume delete|volume detach|volume failover|volume list|volume set|volume status";
     assert_eq!(seen.join("|"), expected);
 }
 
@@ -68,6 +72,28 @@ fn the_examples_are_valid_commands() {
         "cluster grant",
         "cluster revoke",
         "cluster rotate-logins",
+        "backup create",
+        "backup delete",
+        "backup restore",
+        "backup verify",
+        "backup target add",
+        "backup target list",
+        "backup target remove",
+        "vm clone",
+        "vm export-disk",
+        "vm failover",
+        "volume attach",
+        "volume create",
+        "volume delete",
+        "volume detach",
+        "volume failover",
+        "volume list",
+        "volume set",
+        "volume status",
+        "vm snapshot create",
+        "vm snapshot delete",
+        "vm snapshot list",
+        "vm snapshot restore",
         "cluster clients",
         "cluster log",
         "client id",

@@ -22,7 +22,8 @@ static GUESTS_MAX: LazyLock<usize> =
 
 /// Kernel arguments that shorten the boot on an emulated processor by a quarter. The tests need none of what they turn
 /// off.
-const QUICK_BOOT: &str = "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
+pub(crate) const QUICK_BOOT: &str =
+    "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
 
 static GUESTS_RUNNING: Mutex<usize> = Mutex::new(0);
 static GUEST_ENDED: Condvar = Condvar::new();

@@ -15,6 +15,7 @@ mod clocks;
 mod cluster;
 mod crash;
 mod damage;
+mod disk_model;
 mod disks;
 mod dns;
 mod doctor;
@@ -42,6 +43,7 @@ mod openmetrics;
 mod outage;
 mod outside_services;
 mod partition;
+mod points;
 mod port_mapping;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
@@ -50,6 +52,7 @@ mod random;
 mod reconnect;
 mod recover;
 mod relays;
+mod replicas;
 mod restart;
 mod screen;
 mod service;

@@ -21,7 +21,10 @@ fn busy_cluster() -> Cluster {
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     let disk = cluster.env.write("disk.raw", disk);
     cluster.run(2, &["image", "import", "--name", "base", &disk]).ends_with(0);
-    cluster.run(2, &["vm", "create", "web", "--image", "base", "--memory", "64M"]).ends_with(0);
+    let target = cluster.env.path("backups");
+    std::fs::create_dir(&target).unwrap();
+    cluster.run(2, &["backup", "target", "add", "nas", as_text(&target), "--no-encryption"]).ends_with(0);
+    cluster.run(2, &["vm", "create", "web", "--image", "base", "--memory", "64M", "--backup", "nas"]).ends_with(0);
     cluster
         .run(2, &["vm", "create", "vast", "--image", "base", "--memory", "64M", "--require", "no=such", "--no-wait"])
         .ends_with(0);

@@ -1,7 +1,8 @@
 //! Commands of feature levels above 1.
 
 use blixard_core::{
-    BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes, Revision, Topic, VmChange, VmDefinition,
+    BackupPolicy, BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes, Revision, Topic, VmChange,
+    VmDefinition,
 };
 
 use super::*;
@@ -26,6 +27,9 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         2 => (any_vm(), 0_u64..3, any::<bool>())
             .prop_map(|(id, generation, is_exclusive)| Change::ReportLogin { id, generation, is_exclusive }),
         6 => crate::disks::any_report(),
+        14 => crate::points::any_change(),
+        3 => (define(), crate::points::any_source())
+            .prop_map(|(vm, source)| Change::DefineVmFrom { vm: Box::new(vm), job: crate::points::id(20), source, volumes: Vec::new() }),
         1 => any_vm().prop_map(|id| Change::DeleteVmAt { id, revision: Revision([0; 16]) }),
     ]
 }
@@ -66,7 +70,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *id = nearest(&state.vms, *id);
             *revision = state.vms.get(id).map_or(*revision, |vm| state.definition(vm).revision());
         }
-        _ => {}
+        _ => crate::points::adapt(change, by, state),
     }
 }
 
@@ -109,6 +113,7 @@ fn define() -> impl Strategy<Value = DefineVm> {
             let mut definition = VmDefinition::new(name, image);
             definition.memory = Mebibytes(spec.memory_mib);
             definition.protect = protect && start;
+            definition.backup = (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
             (definition.placement.node, definition.placement.require) = (spec.node, spec.require);
             (definition.placement.anti_affinity, definition.placement.strategy) = (spec.anti_affinity, spec.strategy);
             let _ = change.edit(&mut definition);

@@ -44,17 +44,45 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
             state.vms_with_earlier_login().filter(|vm| vm.placement.is_some_and(|at| at.node == server.inner.me));
         here.map(|vm| vm.name.clone()).collect()
     });
-    let facts =
-        Facts { host, disks: disks(&server), earlier_logins, net, group, key_conflict, transfers: stuck.collect() };
+    let facts = Facts {
+        host,
+        disks: disks(&server).await,
+        earlier_logins,
+        net,
+        group,
+        key_conflict,
+        transfers: stuck.collect(),
+    };
     Ok(Json(Checkup { node: Some(server.inner.me), findings: doctor::evaluate(&facts) }))
 }
 
-fn disks(server: &Server) -> Disks {
-    let missing = server
-        .inner
-        .raft
-        .read(|state| state.vms_with_missing_disk(server.inner.me).map(|vm| (vm.name.clone(), vm.id)).collect());
-    Disks { missing, strays: server.inner.agent.stray_vms() }
+async fn disks(server: &Server) -> Disks {
+    let (me, strays, leftovers) =
+        (server.inner.me, server.inner.agent.stray_vms(), server.inner.replicas.leftovers().await);
+    let strays = strays.iter().map(|id| id.to_string().into()).chain(leftovers).collect();
+    let failed_duties = server.inner.replicas.failures().into_iter().map(|(_, reason)| reason).collect();
+    server.inner.raft.read(|state| {
+        let missing = state.vms_with_missing_disk(me).map(|vm| (vm.name.clone(), vm.id)).collect();
+        let failed = state
+            .vms_on(me)
+            .filter_map(|vm| Some((vm.name.clone(), state.points_of(vm.id).backup_failure.clone()?.reason)));
+        let mut disks = Disks { missing, strays, failed_duties, failed_backups: failed.collect(), ..Disks::default() };
+
+        for group in state.groups_on(me) {
+            let replicas = state.replicas_of(&group);
+            let has_backup = group.vm().is_some_and(|vm| state.points_of(vm).last_backup.is_some());
+            if !has_backup && !replicas.values().any(|replica| replica.is_whole()) {
+                disks.single_copies.push(group.name.clone());
+            }
+            if replicas.len() < usize::from(group.replicas) {
+                disks.few_replicas.push(group.name.clone());
+            }
+            disks.behind.extend(
+                replicas.into_iter().filter(|(_, it)| it.is_behind()).map(|(node, _)| (group.name.clone(), node)),
+            );
+        }
+        disks
+    })
 }
 
 /// Checks the network of this host.

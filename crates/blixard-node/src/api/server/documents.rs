@@ -15,7 +15,7 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 
 use super::body::Body;
-use super::request::{Path, Query, RequestContext, new_share_id};
+use super::request::{Path, Query, RequestContext, new_id};
 use super::response::{BYTES, CHUNKS_WAITING_MAX, Json, streamed};
 use super::state::Server;
 use crate::documents::{DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX};
@@ -91,7 +91,7 @@ pub(super) async fn share(
     if request.ttl_ms == Some(0) {
         return Err(Fault::bad_request("the lifetime of a ticket must be longer than 0"));
     }
-    let id = new_share_id(context)?;
+    let id = ShareId(new_id(context)?);
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
     let nodes = server.addresses(TICKET_NODES_MAX);
     let shared = server.inner.documents.share(id, &document, request.write, expires_at, nodes).await;

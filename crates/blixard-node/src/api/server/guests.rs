@@ -69,7 +69,7 @@ pub(super) async fn adjust(State(server): State<Server>, ById(vm): ById<VmId>) -
     Ok(Json(AdjustedView { not_resized: server.inner.agent.grow(vm).await.err().map(|error| error.to_string()) }))
 }
 
-fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
+pub(super) fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
     let name =
         server.inner.raft.read(|state| state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.name.to_string()));
     let text = match error {

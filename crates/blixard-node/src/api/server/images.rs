@@ -38,6 +38,14 @@ const SPACE_STEP_BYTES: u64 = 4 << 20;
 const UPLOAD_KEPT: Duration = Duration::from_secs(3600);
 
 pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Result<Json<BlobView>, Fault> {
+    store_upload(&server, TryStreamExt::map_err(body.into_data_stream(), std::io::Error::other)).await.map(Json)
+}
+
+/// Stores a blob until an image uses it.
+pub(super) async fn store_upload(
+    server: &Server,
+    content: impl Stream<Item = std::io::Result<Bytes>> + Send,
+) -> Result<BlobView, Fault> {
     let me = server.inner.me;
     if server.inner.raft.read(|state| state.nodes.get(&me).is_some_and(Node::is_witness)) {
         let text = format!("node {me} is a witness, which holds no images: ask another node, with --addr");
@@ -50,8 +58,7 @@ pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Resul
             return Err(Fault::new(FaultKind::Conflict, text));
         }
     }
-    let content = TryStreamExt::map_err(body.into_data_stream(), std::io::Error::other);
-    let imported = server.inner.images.import(reserving_space(&server, content)).await;
+    let imported = server.inner.images.import(reserving_space(server, content)).await;
     let metrics = &server.inner.metrics;
     metrics.imports.get_or_create(&outcome(imported.is_ok())).inc();
     let blob = imported.map_err(|error| match error {
@@ -72,7 +79,7 @@ pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Resul
             inner.uploads.drop_older_than(UPLOAD_KEPT);
         }
     });
-    Ok(Json(view))
+    Ok(view)
 }
 
 /// Returns the same content, and frees space for it as it arrives. Its total length is not known in advance.

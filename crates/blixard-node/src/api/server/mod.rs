@@ -10,6 +10,7 @@ pub(super) mod routes;
 
 // Handlers, one module for each topic.
 mod audit;
+mod backups;
 mod cache;
 mod catalogs;
 mod changes;
@@ -29,21 +30,27 @@ mod logs;
 mod monitoring;
 mod notifications;
 mod peers;
+mod points;
 mod queue;
 mod rate_limits;
 mod reach;
 mod recovery;
 mod relays;
+mod replicas;
+mod restores;
 mod shares;
 pub(crate) mod tokens;
 mod vms;
+mod volumes;
 
 // Operations on the state that handlers share.
 mod clocks;
 mod forward;
+mod jobs;
 mod outage;
 mod peer_client;
 mod roles;
+mod targets;
 mod view;
 mod vm_commands;
 mod vm_lookup;

@@ -1,7 +1,7 @@
 //! Parts of a request that handlers take as arguments: caller, request id, path and query. `body.rs` has the body.
 
 use axum::extract::FromRequestParts;
-use blixard_core::{ContentHash, NodeId, RequestId, ShareId};
+use blixard_core::{ContentHash, NodeId, RequestId};
 use http::request::Parts;
 
 use blixard_api::headers::REQUEST_HEADER;
@@ -39,13 +39,13 @@ impl RequestContext {
     }
 }
 
-/// Returns the id of a new share. A retry gets the same id, so that it does not create a second share.
-pub(super) fn new_share_id(context: RequestContext) -> Result<ShareId, Fault> {
+/// Returns the id of a new share or job. A retry gets the same id, so that it does not create a second one.
+pub(super) fn new_id(context: RequestContext) -> Result<[u8; 8], Fault> {
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| Fault::new(FaultKind::Internal, error))?;
-    let mut id = ShareId([0; 8]);
+    let mut id = [0; 8];
     let of = context.id.map_or(random, |id| id.0);
-    blake3::Hasher::new().update(&of).update(&context.content.0).finalize_xof().fill(&mut id.0);
+    blake3::Hasher::new().update(&of).update(&context.content.0).finalize_xof().fill(&mut id);
     Ok(id)
 }
 

@@ -5,7 +5,7 @@ use blixard_core::{AuditOperation, NodeId, Part, SecretHash, ShareId};
 
 use super::body::Body;
 use super::peer_client;
-use super::request::{Path, RequestContext, new_share_id};
+use super::request::{Path, RequestContext, new_id};
 use super::response::Json;
 use super::state::Server;
 use crate::shares::{Share, ShareError, ShareTicket};
@@ -72,7 +72,7 @@ pub(super) async fn create(
     if request.ttl_ms == Some(0) {
         return Err(Fault::bad_request("the lifetime of a share must be longer than 0"));
     }
-    let id = new_share_id(context)?;
+    let id = ShareId(new_id(context)?);
     let listing = {
         let uploads = server.inner.uploads.lock();
         uploads.get(&request.listing).map(|upload| Part { hash: request.listing, bytes: upload.blob.bytes })

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use blixard_core::{
     Actor, Answer, AuditOperation, Change, Command, EndpointId, ImageId, NodeId, Rejection, RequestId, RequestKey,
 };
+use tokio::sync::Semaphore;
 
 use super::audit_queue::AuditQueue;
 use super::departure::Departure;
@@ -23,6 +24,8 @@ use crate::documents::Documents;
 use crate::history::History;
 use crate::logs::Logs;
 use crate::notify::Notifier;
+use crate::points::PointWorker;
+use crate::replicas::Replicas;
 use crate::shares::Shares;
 use crate::transfers::Transfers;
 use blixard_api::{Fault, FaultKind};
@@ -32,6 +35,9 @@ use blixard_hypervisor::Driver;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
 use blixard_transport::{PeerAddress, Transport};
+
+/// Requests that use targets at once. The thread of each stays blocked while a network file system does not answer.
+const TARGET_REQUESTS_MAX: usize = 16;
 
 /// State that all request handlers share. Cheap to clone.
 #[derive(Clone)]
@@ -50,6 +56,8 @@ pub(crate) struct ApiServices {
     pub(crate) shares: Shares,
     pub(crate) catalogs: Catalogs,
     pub(crate) agent: Agent,
+    pub(crate) points: PointWorker,
+    pub(crate) replicas: Replicas,
     pub(crate) driver: Arc<dyn Driver>,
     /// True if the last periodic check has reached a leader.
     pub(crate) contact: tokio::sync::watch::Receiver<bool>,
@@ -79,6 +87,8 @@ pub(super) struct Inner {
     audit_queue: AuditQueue,
     pub(super) consoles: Consoles,
     pub(super) tunnels: Tunnels,
+    /// Threads that may wait for a target at once.
+    pub(super) target_requests: Arc<Semaphore>,
 }
 
 impl Deref for Inner {
@@ -99,6 +109,7 @@ impl Server {
                 audit_queue,
                 consoles: Consoles::default(),
                 tunnels: Tunnels::default(),
+                target_requests: Arc::new(Semaphore::new(TARGET_REQUESTS_MAX)),
             }),
         }
     }

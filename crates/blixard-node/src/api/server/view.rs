@@ -5,13 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_core::{
-    ConfigFile, ConfigSource, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, UnixMs, Verdict, Vm, VmId, VmPhase,
+    ConfigFile, ConfigSource, DiskId, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, UnixMs, Verdict, Vm, VmId,
+    VmPhase, Volume,
 };
 
 use super::liveness::NodeContacts;
 use super::peer_client::{self, STATUS_TIMEOUT};
 use super::state::{Server, endpoint_of};
-use blixard_api::{ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmOptionsView, VmView};
+use blixard_api::{
+    ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmOptionsView, VmView, VolumeState,
+    VolumeView,
+};
 use blixard_consensus::GroupView;
 use blixard_runtime::clock;
 
@@ -237,6 +241,34 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         .pending_resize(vm)
         .and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
     (view.labels, view.description) = (definition.labels.clone(), definition.description.clone());
+
+    let points = state.points_of(vm.id);
+    (view.snapshots, view.jobs) =
+        (points.snapshots.len(), points.jobs.iter().map(|job| job.task.to_string()).collect());
+    (view.last_backup, view.backup_failure) = (points.last_backup.clone(), points.backup_failure.clone());
+
+    view.volumes = state.volumes_of(vm.id).map(|volume| volume_view(state, volume)).collect();
+    let group = state.disk_group(DiskId::of_vm(vm.id));
+    view.replicas_wanted = group.as_ref().map_or(definition.replicas, |group| group.replicas);
+    view.replicas = group.iter().flat_map(|group| state.replicas_of(group)).map(Into::into).collect();
+    view
+}
+
+pub(super) fn volume_view(state: &State, (id, volume): (DiskId, &Volume)) -> VolumeView {
+    let mut view = VolumeView::new(id, &volume.definition, volume.created_at);
+    let vm = volume.vm.and_then(|vm| state.vms.get(&vm));
+    (view.serial, view.node, view.vm) = (volume.serial.clone(), volume.node, vm.map(|vm| vm.name.clone()));
+    let replicas = state.storage.replicas.get(&id).into_iter().flatten().map(|(node, replica)| (*node, *replica));
+    view.copies = replicas.filter(|(node, it)| it.is_wanted() && Some(*node) != volume.node).map(Into::into).collect();
+
+    view.state = match vm {
+        _ if volume.is_made && volume.node.is_none() => VolumeState::Lost,
+        None => VolumeState::Detached,
+        Some(_) if state.is_detaching(volume) => VolumeState::Detaching,
+        Some(vm) if state.ready_volumes(vm.id).any(|(ready, _)| ready == id) => VolumeState::Attached,
+        Some(_) if state.disk_group(id).is_some_and(|group| group.destination.is_some()) => VolumeState::Moving,
+        Some(_) => VolumeState::Attaching,
+    };
     view
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use blixard_api::{Client, DefinitionView};
+use blixard_api::{Client, DefinitionView, VolumeView};
 use blixard_core::VmName;
 use clap::Args;
 
@@ -25,7 +25,12 @@ pub(in crate::cli) struct Export {
 }
 
 pub(in crate::cli) async fn run(node: NodeAddress, export: Export) -> anyhow::Result<()> {
-    let (views, images) = node.ask(async |client| Ok((export.select(client).await?, client.images().await?))).await?;
+    let read = async |client: &Client| {
+        let volumes =
+            client.volumes().await.or_else(|error| if error.needs_upgrade() { Ok(Vec::new()) } else { Err(error) });
+        Ok((export.select(client).await?, client.images().await?, volumes?))
+    };
+    let (views, images, mut volumes) = node.ask(read).await?;
     if let Some(view) = views.iter().find(|view| view.lacks_user_data()) {
         let reason = format!("VM {} has user data, which the role viewer may not read", view.definition.name);
         bail!(Failure::new(Exit::Refused, reason).next_step("export as an operator, or select other VMs"));
@@ -38,7 +43,10 @@ pub(in crate::cli) async fn run(node: NodeAddress, export: Export) -> anyhow::Re
     let used: BTreeSet<_> = vms.iter().map(|vm| &vm.image).collect();
     let images = images.into_iter().filter(|image| used.contains(&image.name));
     let images = images.map(|image| ImageEntry { name: image.name, id: Some(image.id), from: None, checksum: None });
-    let content = Plain { project: None, images: Some(images.collect()), vms };
+    let is_everything = export.names.is_empty() && export.labels.filters.is_empty();
+    volumes.retain(|volume| is_everything || vms.iter().any(|vm| vm.volumes.contains(&volume.name)));
+    let volumes = (!volumes.is_empty()).then(|| volumes.iter().map(VolumeView::definition).collect());
+    let content = Plain { project: None, images: Some(images.collect()), volumes, vms };
     output::print(file::encode(&content)?.as_bytes())
 }
 

@@ -8,6 +8,7 @@ mod export;
 mod file;
 mod plan;
 mod text;
+mod volumes;
 mod write;
 
 use std::path::PathBuf;
@@ -80,9 +81,10 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
         if let Some(names) = plan.erased_names() {
             apply.confirmation.ask(&format!("This erases the disk of {names}. Continue?")).await?;
         }
-        if !plan.images.is_empty() {
+        if !plan.images.is_empty() || !plan.volumes.is_empty() {
             write::import_images(client, &source, &plan).await?;
-            // The node can check the VMs of these images only now.
+            volumes::write(client, &plan.volumes, false).await?;
+            // The node can check the VMs of these images and volumes only now.
             plan.check_unchecked(client, &source).await?;
         }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::{Client, ClientError, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition};
-use blixard_core::{Difference, ImageId, ImageName, VmDefinition, VmName};
+use blixard_core::{Difference, ImageId, ImageName, VmDefinition, VmName, VolumeName};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_saphyr::{Location, Spanned};
@@ -11,17 +11,23 @@ use serde_saphyr::{Location, Spanned};
 use super::super::output;
 use super::super::vm::retry::{RETRY_TIMEOUT, retry};
 use super::file::{ImageEntry, Source};
+use super::volumes::{self, VolumeStep};
 use super::{Apply, PROJECT_LABEL};
 use crate::failure::{Exit, Failure};
 
 /// Dry runs that wait for their answers at the same time.
 const DRY_RUNS_MAX: usize = 16;
 
+/// Images and volumes that the cluster does not have yet.
+type Missing = (BTreeSet<ImageName>, BTreeSet<VolumeName>);
+
 /// What `apply` does, or has done.
 #[derive(Debug, Serialize)]
 pub(super) struct Plan {
     /// Images to import.
     pub(super) images: Vec<ImageName>,
+    /// Volumes to create or change.
+    pub(super) volumes: Vec<VolumeStep>,
     /// VMs in the order of the file, then those to delete.
     pub(super) vms: Vec<Step>,
     /// VMs that the file once made and no longer has, and that stay because `--prune` is not given.
@@ -45,7 +51,7 @@ pub(super) struct Step {
     pub(super) action: Action,
     pub(super) differences: Vec<Difference>,
     pub(super) warnings: Vec<String>,
-    /// True once the node has checked the step. That needs the VM's image.
+    /// True once the node has checked the step. That needs the VM's image and volumes.
     pub(super) checked: bool,
     /// True once the step is carried out.
     pub(super) done: bool,
@@ -76,7 +82,12 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
     let images = missing_images(client, source).await?;
 
     let step = |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
-    let mut plan = Plan { images, vms: source.vms.iter().map(step).collect(), left_over: Vec::new() };
+    let mut plan = Plan {
+        images,
+        volumes: volumes::plan(client, source).await?,
+        vms: source.vms.iter().map(step).collect(),
+        left_over: Vec::new(),
+    };
 
     let is_own = |view: &DefinitionView| {
         !view.deleting
@@ -90,7 +101,8 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
         }
     }
 
-    let missing = plan.images.iter().cloned().collect();
+    let new_volumes = plan.volumes.iter().filter(|step| step.is_new).map(|step| step.definition.name.clone());
+    let missing = (plan.images.iter().cloned().collect(), new_volumes.collect());
     plan.check(client, source, &missing).await?;
     Ok(plan)
 }
@@ -133,12 +145,12 @@ impl Plan {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    /// Checks the steps that had to wait for the import of their images.
+    /// Checks the steps that had to wait for their images or volumes.
     pub(super) async fn check_unchecked(&mut self, client: &Client, source: &Source) -> anyhow::Result<()> {
-        self.check(client, source, &BTreeSet::new()).await
+        self.check(client, source, &Missing::default()).await
     }
 
-    async fn check(&mut self, client: &Client, source: &Source, missing: &BTreeSet<ImageName>) -> anyhow::Result<()> {
+    async fn check(&mut self, client: &Client, source: &Source, missing: &Missing) -> anyhow::Result<()> {
         let checks = self.vms.iter_mut().filter(|step| !step.checked).map(async |step| {
             match step.check(client, missing).await {
                 Ok(()) => Ok(None),
@@ -201,7 +213,7 @@ impl Step {
     }
 
     /// Has the node check the step, and keeps its answer.
-    async fn check(&mut self, client: &Client, missing: &BTreeSet<ImageName>) -> Result<(), ClientError> {
+    async fn check(&mut self, client: &Client, (images, volumes): &Missing) -> Result<(), ClientError> {
         if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
             let mut conditions = DeleteDefinition::expecting(old);
             conditions.dry_run = true;
@@ -209,13 +221,15 @@ impl Step {
         }
 
         if let Some((request, _)) = &self.request {
-            if request.only_new && missing.contains(&request.definition.image) {
+            let lacks_volume = request.definition.volumes.iter().any(|name| volumes.contains(name));
+            if lacks_volume || request.only_new && images.contains(&request.definition.image) {
                 return Ok(());
             }
             let mut request = request.clone();
             request.dry_run = true;
             if let Some(old) = &self.old {
-                // The old VM still has the name.
+                // The old VM still has the name and its volumes.
+                request.definition.volumes.retain(|name| !old.definition.volumes.contains(name));
                 request.definition.name = old.id.to_string().parse().expect("hexadecimal digits are a name");
             }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use blixard_core::VolumeDefinition;
+
 use super::super::output;
 use super::super::vm::set::difference_text;
 use super::plan::{Action, Plan, Step};
@@ -15,7 +17,7 @@ pub(super) fn planned(plan: &Plan) -> String {
         Action::Delete => "to delete with the disk",
         Action::None => "unchanged",
     };
-    describe(plan, "to import", |step| verb(step.action))
+    describe(plan, ["to import", "to create", "to change"], |step| verb(step.action))
 }
 
 /// Describes what was done of a plan.
@@ -28,13 +30,18 @@ pub(super) fn done(plan: &Plan) -> String {
         Action::Replace => "replaced",
         Action::Delete => "deleted",
     };
-    describe(plan, "imported", verb)
+    describe(plan, ["imported", "created", "changed"], verb)
 }
 
-fn describe(plan: &Plan, import: &str, verb: impl Fn(&Step) -> &'static str) -> String {
+fn describe(plan: &Plan, [import, create, change]: [&str; 3], verb: impl Fn(&Step) -> &'static str) -> String {
     let mut lines: Vec<String> = plan.images.iter().map(|image| format!("image {image}: {import}")).collect();
+    for step in &plan.volumes {
+        let (VolumeDefinition { name, size, replicas, .. }, verb) =
+            (&step.definition, if step.is_new { create } else { change });
+        lines.push(format!("volume {name}: {verb} (size {size}, replicas {replicas})"));
+    }
     for step in plan.vms.iter().filter(|step| step.action != Action::None || !step.warnings.is_empty()) {
-        let unchecked = if step.checked { "" } else { " (checked once its image is imported)" };
+        let unchecked = if step.checked { "" } else { " (checked once its image and volumes exist)" };
         lines.push(format!("vm {}: {}{unchecked}", step.name, verb(step)));
         lines.extend(step.differences.iter().map(|difference| format!("  {}", difference_text(difference))));
         lines.extend(step.warnings.iter().map(|warning| format!("  warning: {}", output::clean(warning))));

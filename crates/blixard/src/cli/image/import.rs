@@ -4,17 +4,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use blixard_api::{AddImage, BlobView, Client, ComparedView, ImageSource, ImageView};
-use blixard_core::{BlobHash, ImageName};
+use blixard_core::{BlobHash, ImageName, Manifest, VmName};
 use clap::Args;
 use serde::Serialize;
 
 use super::super::connect::NodeAddress;
+use super::super::disk_export;
 use super::super::files::{self, Source};
 use super::super::output::{self, Output};
 use super::super::progress::{ByteBar, StatusLine};
 use super::address::{self, Address, without_secrets};
 use super::download::{self, Download, Hashes, Remote};
-use super::{Entry, kind_word, library, name_of};
+use super::{Entry, download_part, kind_word, library, name_of};
 use crate::failure::{Exit, Failure, exit_of};
 
 /// Endings of the files of disks, archives and compressed files.
@@ -28,7 +29,7 @@ pub(in crate::cli) struct Import {
     name: Option<ImageName>,
     /// A bootable disk: qcow2, raw, VMDK, VDI, VHD or VHDX, also compressed or in an archive such as OVA; or an ISO.
     /// Give a file, a URL, a name that `blixard image search` lists, or - for a qcow2 or raw disk on standard input.
-    #[arg(value_name = "DISKFILE", required_unless_present = "kernel", conflicts_with = "kernel")]
+    #[arg(value_name = "DISKFILE", required_unless_present_any = ["kernel", "from_vm"], conflicts_with = "kernel")]
     disk: Option<PathBuf>,
     /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
     #[arg(long, value_name = "HASH|URL", conflicts_with = "kernel")]
@@ -45,6 +46,9 @@ pub(in crate::cli) struct Import {
     /// Pass this command line to the kernel.
     #[arg(long, value_name = "TEXT", requires = "kernel", conflicts_with = "disk")]
     cmdline: Option<String>,
+    /// Use the present disk of this VM, with the kernel of its image if that has one.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["disk", "kernel", "checksum", "initrd", "root", "cmdline"])]
+    from_vm: Option<VmName>,
     /// Compare with this image: print how much of the new image a node would fetch that already has this one.
     #[arg(long, value_name = "NAME")]
     base: Option<ImageName>,
@@ -62,6 +66,9 @@ struct Imported {
 }
 
 pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()> {
+    if let Some(vm) = import.from_vm.clone() {
+        return disk_export::until_interrupted(from_vm(&node, &vm, import)).await;
+    }
     let paths = [&import.disk, &import.kernel, &import.initrd, &import.root].into_iter().flatten();
     if paths.filter(|path| files::is_stdio(path)).count() > 1 {
         bail!(Failure::usage("only one of the files can be standard input"));
@@ -93,6 +100,39 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
     // A download takes minutes, so a cluster that cannot be reached is reported before.
     node.ask(async |client| Ok(client.cluster(true).await?)).await?;
     with_download(&remote, async |download| add(&node, name, &import, Some(download)).await).await
+}
+
+/// Exports a VM to temporary files, and imports those.
+async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow::Result<()> {
+    let name = import.name.clone().map_or_else(|| vm.as_str().parse(), Ok)?;
+    let scratch = files::scratch_folder();
+    let folder = tempfile::tempdir_in(&scratch).with_context(|| format!("create a folder in {}", scratch.display()))?;
+
+    node.ask(async |client| {
+        if client.images().await?.iter().any(|image| image.name == name) {
+            bail!(
+                Failure::new(Exit::Conflict, format!("an image named {name} exists"))
+                    .next_step("choose another --name")
+            );
+        }
+        let (vm, disk) = (client.vm(vm).await?, folder.path().join("disk.qcow2"));
+        disk_export::export(client, &vm, (None, None), &disk).await?;
+        let Manifest::Kernel { kernel, initrd, cmdline, .. } = client.image(&vm.image).await?.manifest else {
+            import.disk = Some(disk);
+            return Ok(());
+        };
+
+        (import.root, import.cmdline) = (Some(disk), Some(cmdline));
+        for (word, part, path) in [("kernel", Some(kernel), &mut import.kernel), ("initrd", initrd, &mut import.initrd)]
+        {
+            if let Some(part) = part {
+                download_part(client, &vm.image, (word, part), path.insert(folder.path().join(word))).await?;
+            }
+        }
+        Ok(())
+    })
+    .await?;
+    add(node, name, &import, None).await
 }
 
 /// Returns the download for a URL or for a name of the library, and none for the path of a file.

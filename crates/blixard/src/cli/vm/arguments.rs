@@ -81,7 +81,9 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
     #[command(after_help = "Examples:
   blixard vm set web --memory 4G --publish 443:443/tcp
   blixard vm set web --disk 50G --label team=shop
-  blixard vm set web --require disk=ssd --unset node")]
+  blixard vm set web --require disk=ssd --unset node
+  blixard vm set db --backup offsite --every daily --keep 7d,4w,6mo
+  blixard vm set db --replicas 1 --rpo 30s")]
     Set(Box<super::set::Set>),
     /// Give a vm another name.
     #[command(after_help = "Examples:
@@ -95,6 +97,36 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         #[command(flatten)]
         output: Output,
     },
+    /// Save the disk of a VM on its node, and bring it back.
+    #[command(subcommand)]
+    Snapshot(super::snapshot::Verb),
+    /// Create a stopped copy of a running or stopped VM, on the same node.
+    #[command(after_help = "Examples:
+  blixard vm clone db db-test
+  blixard vm clone db db-test --snapshot before-upgrade")]
+    Clone(super::snapshot::CloneArgs),
+    /// Continue a VM whose host is lost on the node of one of its replicas.
+    #[command(after_help = "Examples:
+  blixard vm failover db
+  blixard vm failover db --to 3 --yes
+
+Make sure first that the lost host is off. Without a terminal, the command needs --yes.")]
+    Failover {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        failover: super::super::replicas::FailoverArgs,
+        #[command(flatten)]
+        waiting: Waiting,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Write the disk of a running or stopped VM to a qcow2 file that needs no other file.
+    #[command(after_help = "Examples:
+  blixard vm export-disk db db.qcow2
+  blixard vm export-disk db db.qcow2 --snapshot before-upgrade
+  blixard vm export-disk db data.qcow2 --volume data")]
+    ExportDisk(super::super::disk_export::ExportDisk),
     /// Connect standard input and output to the guest's ssh server. ssh runs this as its proxy command.
     #[command(hide = true)]
     SshProxy {

@@ -15,6 +15,7 @@ pub(super) mod run;
 mod screen;
 mod seed_file;
 pub(super) mod set;
+pub(super) mod snapshot;
 pub(super) mod ssh;
 mod ssh_keys;
 pub(super) mod terminal;
@@ -23,8 +24,8 @@ mod user_data;
 mod vnc;
 pub(super) mod wait;
 
-use blixard_api::{Client, ExplainView, VmView};
-use blixard_core::{NodeId, VmId, VmName};
+use blixard_api::{Client, ExplainView, ReplicaView, VmView};
+use blixard_core::{GroupName, NodeId, VmId, VmName};
 
 use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
@@ -64,6 +65,16 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Rename { vm, new, output } => {
             node.ask(async |client| set::rename(client, &vm.name, new, output).await).await
         }
+        Verb::Snapshot(verb) => node.ask(async |client| snapshot::run(client, verb).await).await,
+        Verb::Failover { vm, failover, waiting, output } => {
+            node.ask(async |client| {
+                failover.fail_over(client, &GroupName::Vm(vm.name.clone())).await?;
+                outcome(client, client.vm(&vm.name).await?, waiting.limit(), output).await
+            })
+            .await
+        }
+        Verb::Clone(arguments) => node.ask(async |client| snapshot::clone(client, arguments).await).await,
+        Verb::ExportDisk(arguments) => node.ask(async |client| super::disk_export::run(client, arguments).await).await,
         Verb::Start { vms, waiting, output } => {
             node.ask(async |client| {
                 let start = async |name| Ok(client.start_vm(name).await?);
@@ -113,7 +124,20 @@ async fn status(client: &Client, name: &VmName, output: Output) -> anyhow::Resul
         Err(error) if error.needs_upgrade() => None,
         read => Some(read?).filter(|read| read.id == vm.id),
     };
-    output.show(&vm, |vm| text::status(vm, read.as_ref().map(|read| &read.definition)), name_of)
+    let has_replicas = !vm.options.replicas.is_empty();
+    let replica_status = if has_replicas { client.replicas(&GroupName::Vm(name.clone())).await? } else { Vec::new() };
+    let text =
+        |status: &Status| text::status(&status.vm, read.as_ref().map(|it| &it.definition), &status.replica_status);
+    output.show(&Status { vm, replica_status }, text, |status| name_of(&status.vm))
+}
+
+/// A VM, and what the nodes know of its replicas now.
+#[derive(serde::Serialize)]
+struct Status {
+    #[serde(flatten)]
+    vm: VmView,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replica_status: Vec<ReplicaView>,
 }
 
 fn name_of(view: &VmView) -> Vec<VmName> {
@@ -176,8 +200,10 @@ async fn delete(
     for name in names {
         vms.push(client.vm(name).await?);
     }
-    let describe =
-        |vm: &VmView| format!("{} ({}, {} old)", vm.name, output::mebibytes(vm.disk_mib), output::age(vm.created_at));
+    let describe = |vm: &VmView| {
+        let snapshots = if vm.options.snapshots > 0 { ", with its snapshots" } else { "" };
+        format!("{} ({}, {} old{snapshots})", vm.name, output::mebibytes(vm.disk_mib), output::age(vm.created_at))
+    };
     let disks: Vec<String> = vms.iter().filter(|vm| vm.disk_mib > 0).map(describe).collect();
     if !disks.is_empty() {
         confirmation.ask(&format!("This erases the disk of {}. Delete?", disks.join(", "))).await?;

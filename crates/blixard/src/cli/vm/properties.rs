@@ -4,7 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
-use blixard_core::{ConfigSource, Firmware, FirstBoot, NodeId, Strategy, VmChange, VmDefinition};
+use blixard_core::{
+    BackupPolicy, ConfigSource, Firmware, FirstBoot, NodeId, Retention, Rpo, Schedule, Strategy, TargetName, VmChange,
+    VmDefinition, VolumeName,
+};
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 
@@ -98,6 +101,25 @@ pub(super) struct Properties {
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     protect: Option<bool>,
+    /// Make scheduled backups to this target.
+    #[arg(long, value_name = "TARGET")]
+    backup: Option<TargetName>,
+    /// Make them at these times in UTC: hourly, daily, weekly, daily@02:30, or an interval such as 6h. Default: daily.
+    #[arg(long, value_name = "SCHEDULE")]
+    every: Option<Schedule>,
+    /// Keep the newest of this many hours (h), days (d), weeks (w), months (mo) and years (y); without a unit, the last
+    /// ones; or all. Default: 7d,4w,6mo.
+    #[arg(long, value_name = "COUNTS")]
+    keep: Option<Retention>,
+    /// Attach this volume. May be repeated.
+    #[arg(long = "volume", value_name = "VOLUME")]
+    volumes: Vec<VolumeName>,
+    /// Keep this many copies of the disk and the volumes on other nodes, for `blixard vm failover`.
+    #[arg(long, value_name = "N", value_parser = values::replicas)]
+    replicas: Option<u8>,
+    /// Keep these copies at most this old, from 1s to 24h. Default: 30s.
+    #[arg(long, value_name = "TIME")]
+    rpo: Option<Rpo>,
 }
 
 /// Flags, with the content of the files that they name.
@@ -138,7 +160,7 @@ impl Edits<'_> {
     }
 
     /// Sets the properties whose flags were given.
-    pub(super) fn edit(&self, definition: &mut VmDefinition) {
+    pub(super) fn edit(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
         let Self { flags, files } = self;
         definition.protect = flags.protect.unwrap_or(definition.protect);
 
@@ -163,5 +185,27 @@ impl Edits<'_> {
         if !flags.config_files.is_empty() {
             first_boot.files.clone_from(&flags.config_files);
         }
+
+        (definition.replicas, definition.rpo) =
+            (flags.replicas.unwrap_or(definition.replicas), flags.rpo.unwrap_or(definition.rpo));
+        for volume in &flags.volumes {
+            if !definition.volumes.contains(volume) {
+                definition.volumes.push(volume.clone());
+            }
+        }
+
+        if let Some(target) = &flags.backup {
+            definition.backup.get_or_insert_with(|| BackupPolicy::new(target.clone())).target = target.clone();
+        }
+        match &mut definition.backup {
+            Some(policy) => {
+                (policy.every, policy.keep) = (flags.every.unwrap_or(policy.every), flags.keep.unwrap_or(policy.keep))
+            }
+            None if flags.every.is_some() || flags.keep.is_some() => {
+                return Err(Failure::usage("the VM has no scheduled backups").next_step("add --backup TARGET").into());
+            }
+            None => {}
+        }
+        Ok(())
     }
 }

@@ -25,6 +25,7 @@ enum Unset {
     SshKey,
     ConfigFile,
     NoLogin,
+    Backup,
 }
 
 /// Arguments of `blixard vm set`.
@@ -111,7 +112,7 @@ impl Set {
             changes.released.edit(&mut released).map_err(|rejection| ClientError::Fault(rejection.into()))?;
             let mut request = PutDefinition::new(released.clone()).expecting(&read);
             self.unset.iter().for_each(|property| property.reset(&mut request.definition));
-            changes.edits.edit(&mut request.definition);
+            changes.edits.edit(&mut request.definition)?;
             request.unchecked_user_data = changes.edits.has_unchecked_user_data();
 
             let error = match client.put_definition(&self.name, &request).await {
@@ -179,6 +180,7 @@ impl Unset {
             Self::SshKey => definition.first_boot.ssh_keys.clear(),
             Self::ConfigFile => definition.first_boot.files.clear(),
             Self::NoLogin => definition.first_boot.login = true,
+            Self::Backup => definition.backup = None,
         }
     }
 }

@@ -1,12 +1,15 @@
 //! Text output for vms: lines and tables.
 
-use blixard_api::{ConfinementView, TransferView, VmView};
+use blixard_api::{ConfinementView, ReplicaView, TransferView, VmView, VolumeView};
 use blixard_core::{Firmware, Power, VmDefinition};
 
 use super::super::output::{self, Table};
+use super::super::replicas;
 
 /// Properties of a definition that [`details`] shows in words of its own.
-const IN_DETAILS: [&str; 11] = [
+const IN_DETAILS: [&str; 13] = [
+    "volumes",
+    "replicas",
     "description",
     "labels",
     "vcpus",
@@ -81,13 +84,22 @@ pub(in crate::cli) fn outcome(view: &VmView) -> String {
 }
 
 /// Formats all details of a vm.
-pub(super) fn status(view: &VmView, definition: Option<&VmDefinition>) -> String {
+pub(super) fn status(view: &VmView, definition: Option<&VmDefinition>, replica_status: &[ReplicaView]) -> String {
     let mut table = details(view);
     if let Some(definition) = definition {
         let default = VmDefinition::new(definition.name.clone(), definition.image.clone());
         for chosen in default.differences(definition).iter().filter(|it| !IN_DETAILS.contains(&it.property.as_str())) {
             table.row([&chosen.property, &chosen.to]);
         }
+    }
+    replicas::add_rows(&mut table, replica_status);
+    if (view.node.is_none() || view.unknown_since.is_some())
+        && view.options.replicas.iter().any(|it| it.state.is_whole())
+    {
+        table.row([
+            &"next",
+            &format!("if its host is lost, `blixard vm failover {}` continues it from a replica", view.name),
+        ]);
     }
     table.render()
 }
@@ -150,12 +162,28 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         progress.error.as_ref().map_or(stage.to_owned(), |error| format!("{stage}, first error: {error}"))
     });
     let addresses = view.guest.as_ref().map(|guest| output::list(&guest.addresses));
+    let volume = |it: &VolumeView| format!("{} ({}, {})", it.name, output::mebibytes(it.size_mib), it.state);
+    let last_backup = options
+        .last_backup
+        .as_ref()
+        .map(|last| format!("{} ago, {} on {}", output::age(last.point.created_at), last.point.id, last.target));
+    let failure =
+        options.backup_failure.as_ref().map(|failure| format!("{} ago: {}", output::age(failure.at), failure.reason));
     for (name, value) in [
         ("description", options.description.clone()),
         ("labels", labels.join(", ")),
         ("devices", devices.join(", ")),
         ("addresses", addresses.unwrap_or_default()),
         ("cloud-init", cloud_init.unwrap_or_default()),
+        (
+            "snapshots",
+            Some(options.snapshots).filter(|count| *count > 0).map(|count| count.to_string()).unwrap_or_default(),
+        ),
+        ("volumes", Vec::from_iter(options.volumes.iter().map(volume)).join(", ")),
+        ("replicas", replicas::copies_text(&options.replicas, options.replicas_wanted)),
+        ("last backup", last_backup.unwrap_or_default()),
+        ("backup failed", failure.unwrap_or_default()),
+        ("in progress", options.jobs.join(", ")),
     ] {
         if !value.is_empty() {
             table.row([&name, &value]);
@@ -332,7 +360,7 @@ pub(in crate::cli) mod tests {
     fn reasons_are_shown_without_control_characters() {
         let failed = VmView { reason: Some("qemu: \x1b[31mno\n".to_owned()), retrying: true, ..view("failed") };
         assert!(progress(&failed, None).ends_with("(will be retried)"));
-        for text in [status(&failed, None), list(&[failed])] {
+        for text in [status(&failed, None, &[]), list(&[failed])] {
             assert!(text.contains("qemu: \\u{1b}[31mno") && !text.contains('\x1b'), "{text}");
         }
     }

@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn a_new_authority_is_added_once_with_the_options_of_the_old_one() {
         let before = "ssh-ed25519 OWN a\\b \ncert-authority,from=\"x\" e A+/=";
-        let after = format!("{before}\ncert-authority,from=\"x\" e B blixard-login-1\n");
+        let after = format!("{before} blixard-login-0\ncert-authority,from=\"x\" e B blixard-login-1\n");
         let add = ["add", "e A+/=", "e B blixard-login-1"];
         assert_eq!(run_on(before, &add).as_ref(), Ok(&after));
         assert_eq!(run_on(&after, &add), Ok(after));
@@ -163,5 +163,15 @@ mod tests {
         let prune = |first| run_on(&before, &["prune", "e C blixard-login-10", ssh::AUTHORITY_COMMENT, first]).unwrap();
         assert_eq!(prune("e A"), kept);
         assert_eq!(prune(""), format!("cert-authority e A\n{kept}"));
+    }
+
+    #[test]
+    fn the_authority_of_another_cluster_is_removed_whatever_its_number() {
+        let current = "e NEW blixard-login-1";
+        for foreign in ["e OLD", "e OLD blixard-login-1", "e OLD blixard-login-7"] {
+            let both = run_on(&format!("cert-authority {foreign}\n"), &["add", foreign, current]).unwrap();
+            let pruned = run_on(&both, &["prune", current, ssh::AUTHORITY_COMMENT, "e FIRST"]);
+            assert_eq!(pruned, Ok(format!("cert-authority {current}\n")), "{foreign}");
+        }
     }
 }

@@ -1,6 +1,8 @@
 # Changes the authorities that root trusts. The file is replaced in one step, and only lines of Blixard change.
-#   add TRUSTED CURRENT           adds a line for CURRENT, with the options of the line for TRUSTED
-#   prune CURRENT COMMENT FIRST   removes FIRST, and each authority with a lower number than that of CURRENT
+#   add TRUSTED CURRENT           adds a line for CURRENT, with the options of the line for TRUSTED, and gives that line
+#                                 the number 0 if it has none
+#   prune CURRENT COMMENT FIRST   removes FIRST, and each authority that has a lower number than CURRENT or comes before
+#                                 it: the numbers of a guest from another cluster's backup say nothing here
 set -eu
 step=$1 trusted=$2
 file=$(readlink -f /root/.ssh/authorized_keys)
@@ -17,15 +19,20 @@ fi
 
 is_earlier() {
     case $1 in
-    *cert-authority*" $comment"*) [ "${1##*-}" -lt "${trusted##*-}" ] 2>/dev/null ;;
+    *"$trusted"*) has_passed=1 && false ;;
+    *cert-authority*" $comment"*) [ -z "$has_passed" ] || [ "${1##*-}" -lt "${trusted##*-}" ] 2>/dev/null ;;
     *cert-authority*"$first"*) [ -n "$first" ] ;;
     *) false ;;
     esac
 }
-comment=$3 first=${4:-}
+comment=$3 first=${4:-} has_passed=''
 cp -p "$file" "$file.new"
 {
     while IFS= read -r line || [ -n "$line" ]; do
+        if [ "$step" = add ] && [ "$line" = "$known" ] && [ "${trusted#* * }" = "$trusted" ]; then
+            number=${3##* }
+            [ "${line%"$trusted"}" = "$line" ] || line="$line ${number%-*}-0"
+        fi
         [ "$step" = prune ] && is_earlier "$line" || printf '%s\n' "$line"
     done <"$file"
     [ "$step" = prune ] || printf '%s\n' "${known%%"$trusted"*}$3"

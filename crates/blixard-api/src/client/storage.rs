@@ -1,0 +1,56 @@
+//! Requests about volumes and replicas. [`ClientError`] describes the errors of all of them.
+
+use blixard_core::{GroupName, VmName, VolumeName};
+use http::Method;
+
+use super::{Client, ClientError};
+use crate::views::{FailOver, FailoverView, MountsView, PutVolume, ReplicaView, VolumeView};
+
+fn path_of(group: &GroupName) -> String {
+    match group.vm() {
+        Some(vm) => format!("/v1/vms/{vm}"),
+        None => format!("/v1/volumes/{}", group.as_str()),
+    }
+}
+
+impl Client {
+    /// Lists the volumes.
+    pub async fn volumes(&self) -> Result<Vec<VolumeView>, ClientError> {
+        self.get("/v1/volumes").await
+    }
+
+    /// Returns a volume.
+    pub async fn volume(&self, name: &VolumeName) -> Result<VolumeView, ClientError> {
+        self.get(&format!("/v1/volumes/{name}")).await
+    }
+
+    /// Creates or changes a volume. The definition of a VM attaches it.
+    pub async fn put_volume(&self, name: &VolumeName, request: &PutVolume) -> Result<VolumeView, ClientError> {
+        self.call(Method::PUT, &format!("/v1/volumes/{name}"), Some(request)).await
+    }
+
+    /// Deletes a volume that no VM has, with its replicas.
+    pub async fn delete_volume(&self, name: &VolumeName) -> Result<(), ClientError> {
+        self.call(Method::DELETE, &format!("/v1/volumes/{name}"), None::<&()>).await
+    }
+
+    /// Asks a guest where it has mounted a volume.
+    pub async fn mounts(&self, vm: &VmName, volume: &VolumeName) -> Result<MountsView, ClientError> {
+        self.get(&format!("/v1/vms/{vm}/mounts?volume={volume}")).await
+    }
+
+    /// Takes a volume that is being detached from its guest, even while it is mounted.
+    pub async fn unplug(&self, vm: &VmName, volume: &VolumeName) -> Result<(), ClientError> {
+        self.call(Method::POST, &format!("/v1/vms/{vm}/unplug?volume={volume}"), None::<&()>).await
+    }
+
+    /// Asks the nodes for the replicas of a VM or volume.
+    pub async fn replicas(&self, of: &GroupName) -> Result<Vec<ReplicaView>, ClientError> {
+        self.get(&format!("{}/replicas", path_of(of))).await
+    }
+
+    /// Continues a VM or volume from one of its replicas.
+    pub async fn fail_over(&self, of: &GroupName, request: &FailOver) -> Result<FailoverView, ClientError> {
+        self.call(Method::POST, &format!("{}/failover", path_of(of)), Some(request)).await
+    }
+}

@@ -1,0 +1,358 @@
+//! Jobs for snapshots, backups and restores, and the targets of backups.
+
+use std::collections::BTreeSet;
+
+use crate::limits::{
+    self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, TARGETS_MAX, check_limit,
+    listed,
+};
+use crate::{
+    Answer, BackupFailure, BackupTarget, DefineVm, Disk, DiskId, EndedJob, Job, JobResult, JobTask, LastBackup, NodeId,
+    Outcome, PointId, PointLogin, PointVolume, Power, Rejection, RestoreSource, Snapshot, State, TargetName, Topic,
+    UnixMs, Vm, VmDefinition, VmId, VmPoints,
+};
+
+fn impossible<T>(text: String) -> Result<T, Rejection> {
+    Err(Rejection::Impossible(text))
+}
+
+impl VmPoints {
+    fn record_end(&mut self, id: PointId, failure: Option<String>) {
+        self.jobs.retain(|job| job.id != id);
+        while self.ended.len() >= ENDED_JOBS_MAX {
+            self.ended.pop_front();
+        }
+        self.ended.push_back(EndedJob { id, failure });
+    }
+
+    /// Ends jobs without a report of their node.
+    fn cancel(&mut self, is_affected: impl Fn(&JobTask) -> bool, reason: &str) {
+        let affected: Vec<PointId> = self.jobs.iter().filter(|job| is_affected(&job.task)).map(|job| job.id).collect();
+        affected.into_iter().for_each(|id| self.record_end(id, Some(reason.to_owned())));
+    }
+
+    fn has_snapshot(&self, id: PointId) -> bool {
+        self.snapshots.iter().any(|snapshot| snapshot.point.id == id)
+    }
+}
+
+impl State {
+    pub(super) fn add_target(&mut self, name: &TargetName, target: &BackupTarget) -> Outcome {
+        self.check_new_target(name, target)?;
+        self.points.targets.insert(name.clone(), target.clone());
+        Ok(Answer::Done)
+    }
+
+    /// Checks that a target can be added. An existing one can get other credentials.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_new_target(&self, name: &TargetName, target: &BackupTarget) -> Checked {
+        target.check()?;
+        match self.points.targets.get(name) {
+            None => check_limit(self.points.targets.len(), TARGETS_MAX, "targets for backups"),
+            Some(known) if (&known.location, &known.key) == (&target.location, &target.key) => Ok(()),
+            Some(_) => impossible(format!(
+                "a target named {name} exists with another location or key: choose another name, or remove it first"
+            )),
+        }
+    }
+
+    /// Returns a target.
+    ///
+    /// # Errors
+    /// When the cluster has none of this name.
+    pub fn target(&self, name: &TargetName) -> Result<&BackupTarget, Rejection> {
+        self.points.targets.get(name).ok_or_else(|| Rejection::UnknownTarget(name.clone()))
+    }
+
+    /// Returns the VMs whose policy names a target.
+    pub fn vms_backed_up_to<'a>(&'a self, name: &'a TargetName) -> impl Iterator<Item = &'a Vm> {
+        self.vms.values().filter(move |vm| self.definition(vm).backup.as_ref().is_some_and(|it| it.target == *name))
+    }
+
+    pub(super) fn remove_target(&mut self, name: &TargetName) -> Outcome {
+        self.target(name)?;
+        let vms = listed(self.vms_backed_up_to(name).map(|vm| &vm.name));
+        if !vms.is_empty() {
+            return impossible(format!(
+                "target {name} gets the backups of {vms}: run `blixard vm set NAME --unset backup`"
+            ));
+        }
+        // Only its node knows whether a restore has already replaced the disk.
+        let reads_it = |job: &Job| job.task.target() == Some(name) && !job.task.is_background();
+        if self.points.vms.values().flat_map(|points| &points.jobs).any(reads_it) {
+            return impossible(format!("a restore reads from target {name}: wait until it has ended"));
+        }
+
+        self.points.targets.remove(name);
+        for points in self.points.vms.values_mut() {
+            points.cancel(|task| task.target() == Some(name), "its target was removed");
+            points.last_backup.take_if(|last| last.target == *name);
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn check_policy(&self, definition: &VmDefinition) -> Checked {
+        definition.backup.iter().try_for_each(|policy| self.target(&policy.target).map(drop))
+    }
+
+    /// Checks that a VM has a disk of which a point can be made.
+    ///
+    /// # Errors
+    /// When it has none.
+    pub fn check_has_disk(&self, vm: &Vm) -> Checked {
+        let name = &vm.name;
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(name.clone()));
+        }
+        if self.definition(vm).disks.is_empty() {
+            return impossible(format!("VM {name} has no disk: `blixard vm set {name} --disk SIZE` adds one"));
+        }
+        if vm.placement.is_none() || !self.is_disk_made(vm.id) {
+            return impossible(format!("VM {name} has no disk yet: its first start makes one"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_not_restoring(&self, id: VmId) -> Checked {
+        let Some(vm) = self.vms.get(&id).filter(|_| self.points_of(id).is_restoring()) else { return Ok(()) };
+        impossible(format!(
+            "the disk of VM {0} is being restored: `blixard vm status {0}` shows when that ends",
+            vm.name
+        ))
+    }
+
+    pub(super) fn add_job(&mut self, id: VmId, job: &Job) -> Outcome {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        self.check_job(vm, job)?;
+
+        let points = self.points.vms.entry(id).or_default();
+        points.jobs.push(job.clone());
+        match &job.task {
+            JobTask::DeleteSnapshot(point) => points.snapshots.retain(|snapshot| snapshot.point.id != *point),
+            JobTask::DeleteBackup(_, point) => drop(points.last_backup.take_if(|last| last.point.id == *point)),
+            JobTask::Restore(_) => self.hold_for_restore(id),
+            JobTask::Snapshot(_) | JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {}
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Keeps a VM off. It counts as started from now on, because its disk will have the data of a guest.
+    fn hold_for_restore(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        vm.desired.power = Power::Off;
+        vm.desired.run = vm.desired.run.max(1);
+    }
+
+    fn check_job(&self, vm: &Vm, job: &Job) -> Checked {
+        let (name, points) = (&vm.name, self.points_of(vm.id));
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(name.clone()));
+        }
+        if self.awaits_failover(vm) || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id)) {
+            return impossible(format!("VM {name} waits for a failover: see `blixard vm status {name}`"));
+        }
+        if points.jobs.len() >= JOBS_PER_VM_MAX {
+            return impossible(format!("{JOBS_PER_VM_MAX} jobs wait for VM {name}: see `blixard vm status {name}`"));
+        }
+        if points.jobs.iter().any(|known| known.id == job.id) || points.has_snapshot(job.id) {
+            return limits::invalid(format!("VM {name} has a job or snapshot with the id {} already", job.id));
+        }
+        job.task.target().map(|target| self.target(target)).transpose()?;
+
+        match &job.task {
+            JobTask::Snapshot(snapshot) => {
+                self.check_has_disk(vm)?;
+                if points.snapshot(snapshot).is_some() || points.jobs.iter().any(|known| known.task == job.task) {
+                    return impossible(format!("VM {name} has a snapshot named {snapshot}: choose another name"));
+                }
+                let count = |points: &VmPoints| {
+                    points.snapshots.len()
+                        + points.jobs.iter().filter(|it| matches!(it.task, JobTask::Snapshot(_))).count()
+                };
+                if count(points) >= SNAPSHOTS_PER_VM_MAX {
+                    return impossible(format!(
+                        "VM {name} has {SNAPSHOTS_PER_VM_MAX} snapshots, the limit: delete one"
+                    ));
+                }
+                check_limit(self.points.vms.values().map(count).sum(), SNAPSHOTS_MAX, "snapshots")
+            }
+            JobTask::DeleteSnapshot(point) => {
+                self.snapshot(vm, *point)?;
+                let reading = JobTask::Restore(RestoreSource::Snapshot(vm.id, *point));
+                if self.points.vms.values().flat_map(|points| &points.jobs).any(|known| known.task == reading) {
+                    return impossible("a restore or clone reads this snapshot: wait until it has ended".to_owned());
+                }
+                Ok(())
+            }
+            JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {
+                if points.jobs.iter().any(|known| known.task == job.task) {
+                    return impossible(format!("a backup of VM {name} is in progress: see `blixard vm status {name}`"));
+                }
+                self.check_has_disk(vm)
+            }
+            JobTask::DeleteBackup(..) => Ok(()),
+            JobTask::Restore(source) => {
+                self.check_not_restoring(vm.id)?;
+                let is_off = vm.is_run_over() || vm.desired.power == Power::Off && !vm.has_been_started();
+                if !is_off {
+                    return impossible(format!("VM {name} is not stopped: run `blixard vm stop {name}` first"));
+                }
+                match source {
+                    RestoreSource::Backup(..) => Ok(()),
+                    RestoreSource::Snapshot(of, point) if *of == vm.id => {
+                        self.check_volumes_of_point(vm, &self.snapshot(vm, *point)?.point.volumes)
+                    }
+                    _ => limits::invalid("only a new VM can get the disk of another VM".to_owned()),
+                }
+            }
+        }
+    }
+
+    fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
+        let found = self.points_of(vm.id).snapshots.iter().find(|snapshot| snapshot.point.id == point);
+        found.ok_or_else(|| Rejection::UnknownSnapshot { vm: vm.name.clone(), snapshot: point.to_string() })
+    }
+
+    /// Creates a VM that is off, and whose disk only a restore may make.
+    pub(super) fn define_vm_from(
+        &mut self,
+        command: &DefineVm,
+        job: PointId,
+        source: &RestoreSource,
+        volumes: &[PointVolume],
+        at: UnixMs,
+    ) -> Outcome {
+        if !command.is_new || command.start || !command.definition.volumes.is_empty() {
+            return limits::invalid(
+                "a VM that is created from a point must be new, off and without volumes".to_owned(),
+            );
+        }
+        let mut command = command.clone();
+        command.definition.volumes = self.add_volumes_for(&command.definition.name, job, volumes, at)?;
+        self.add_vm_from(&command, job, source, at)
+            .inspect_err(|_| self.remove_new_volumes(&command.definition.volumes))
+    }
+
+    fn add_vm_from(&mut self, command: &DefineVm, job: PointId, source: &RestoreSource, at: UnixMs) -> Outcome {
+        let plan = self.plan_definition(command)?;
+        let node = match source {
+            RestoreSource::Backup(target, _) => self.target(target).map(|_| None)?,
+            RestoreSource::Vm(of) => Some(self.node_of_original(*of, None, plan.vm())?),
+            RestoreSource::Snapshot(of, point) => Some(self.node_of_original(*of, Some(*point), plan.vm())?),
+        };
+
+        let id = command.id;
+        self.define_vm(command, at)?;
+        if let Some(Err(rejection)) = node.map(|node| self.place_vm(id, node, 1)) {
+            self.vms.remove(&id);
+            self.forget_details(id);
+            return Err(rejection);
+        }
+        self.disks.insert(DiskId::of_vm(id), Disk { vm: id, holders: BTreeSet::new(), is_made: true });
+        self.points.vms.entry(id).or_default().jobs.push(Job::new(job, JobTask::Restore(source.clone())));
+        self.hold_for_restore(id);
+        Ok(Answer::Vm { id, run: 1 })
+    }
+
+    /// Checks that a VM or its snapshot can be cloned. Returns the node on which that happens.
+    fn node_of_original(&self, id: VmId, snapshot: Option<PointId>, clone: &Vm) -> Result<NodeId, Rejection> {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        self.check_has_disk(vm)?;
+        match snapshot {
+            Some(point) => self.snapshot(vm, point).map(drop)?,
+            None => self.check_not_restoring(id)?,
+        }
+        if vm.image() != clone.image() {
+            return limits::invalid(format!("a clone needs the image of VM {}", vm.name));
+        }
+        vm.placement.map(|placement| placement.node).ok_or(Rejection::UnknownVm)
+    }
+
+    /// Returns a job that has not ended.
+    pub(super) fn job(&self, vm: VmId, id: PointId) -> Option<&Job> {
+        self.points_of(vm).jobs.iter().find(|job| job.id == id)
+    }
+
+    pub(super) fn end_job(&mut self, id: VmId, node: NodeId, job: PointId, result: &JobResult, at: UnixMs) -> Outcome {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let is_here = vm.placement.is_some_and(|placement| placement.node == node);
+        let task = self.job(id, job).filter(|_| is_here).ok_or(Rejection::StaleEpoch { epoch: vm.epoch })?.task.clone();
+        let (name, had_failed) = (vm.name.clone(), self.points_of(id).backup_failure.is_some());
+
+        let points = self.points.vms.entry(id).or_default();
+        let mut failure = None;
+        match (&task, result) {
+            (_, JobResult::Failed(reason)) => {
+                limits::reason(reason)?;
+                failure = Some(reason.clone());
+            }
+            (JobTask::Snapshot(name), JobResult::Made(point)) if point.id == job => {
+                points.snapshots.push(Snapshot { name: name.clone(), point: point.clone() });
+            }
+            (JobTask::Backup(target) | JobTask::ScheduledBackup(target), JobResult::Made(point)) if point.id == job => {
+                points.last_backup = Some(LastBackup { target: target.clone(), point: point.clone() });
+            }
+            (JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..), JobResult::Deleted) => {}
+            (JobTask::Restore(_), JobResult::Restored(login)) => self.record_restore(id, node, *login),
+            _ => return limits::invalid(format!("this result does not belong to the {task}")),
+        }
+
+        let points = self.points.vms.entry(id).or_default();
+        points.record_end(job, failure.clone());
+        if !task.is_backup() {
+            return Ok(Answer::Done);
+        }
+        points.backup_failure = failure.clone().map(|reason| BackupFailure { at, reason });
+        if had_failed != failure.is_some() {
+            let state = failure.map_or("has succeeded again".to_owned(), |reason| format!("has failed: {reason}"));
+            // Clients of release 0.2.0 cannot decode a new topic, and its recipients would not get one.
+            let subject = (Topic::VmFailed, had_failed, Some(node), Some(name.clone()));
+            self.notifications.add(at, subject, format!("vm {name}: the {task} {state}"));
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn record_restore(&mut self, id: VmId, node: NodeId, login: Option<PointLogin>) {
+        self.disks.insert(DiskId::of_vm(id), Disk { vm: id, holders: [node].into(), is_made: true });
+        match login {
+            Some(login) if login.is_exclusive && Some(login.trusted) == self.current_login() => {
+                self.logins.unfinished.remove(&id);
+            }
+            Some(login) => drop(self.logins.unfinished.insert(id, login.trusted)),
+            None => {}
+        }
+    }
+
+    /// Ends all jobs of a VM that has lost its node.
+    pub(super) fn cancel_jobs(&mut self, id: VmId, reason: &str) {
+        self.points.vms.entry(id).and_modify(|points| points.cancel(|_| true, reason));
+    }
+
+    /// Checks that points and jobs belong to what exists, and keep their limits.
+    pub(crate) fn check_points(&self) -> Result<(), String> {
+        for (id, points) in &self.points.vms {
+            let vm = self.vms.get(id).ok_or_else(|| format!("there are points of the unknown VM {id}"))?;
+            let names: BTreeSet<_> = points.snapshots.iter().map(|snapshot| &snapshot.name).collect();
+            let mut targets = points.jobs.iter().filter_map(|job| job.task.target());
+            let broken = [
+                (names.len() != points.snapshots.len(), "two snapshots of one name"),
+                (
+                    names.len() > SNAPSHOTS_PER_VM_MAX || points.jobs.len() > JOBS_PER_VM_MAX,
+                    "too many snapshots or jobs",
+                ),
+                (!names.is_empty() && vm.placement.is_none() && !self.awaits_failover(vm), "snapshots, but no node"),
+                (points.is_restoring() && vm.desired.power == Power::On, "a restore while it is on"),
+                (targets.any(|target| self.target(target).is_err()), "a job for an unknown target"),
+            ];
+            if let Some((_, what)) = broken.iter().find(|(is_broken, _)| *is_broken) {
+                return Err(format!("VM {} has {what}", vm.name));
+            }
+        }
+        self.vms
+            .values()
+            .try_for_each(|vm| self.check_policy(&self.definition(vm)))
+            .map_err(|broken| broken.to_string())
+    }
+}

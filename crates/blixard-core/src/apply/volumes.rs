@@ -1,0 +1,239 @@
+//! Volumes: their definitions, and their way from one VM to the next.
+
+use std::collections::BTreeSet;
+
+use crate::limits::{self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit};
+use crate::{
+    Answer, DiskId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica, State, UnixMs, Vm,
+    VmDefinition, VmId, VmName, Volume, VolumeDefinition, VolumeName,
+};
+
+fn impossible<T>(text: String) -> Result<T, Rejection> {
+    Err(Rejection::Impossible(text))
+}
+
+fn check_definition(definition: &VolumeDefinition) -> Checked {
+    if !(1..=DISK_MIB_MAX).contains(&definition.size.0) {
+        return limits::invalid(format!(
+            "a volume of {} is not possible: choose 1 to {DISK_MIB_MAX} MiB",
+            definition.size
+        ));
+    }
+    at_most("replicas", definition.replicas.into(), REPLICAS_MAX)
+}
+
+impl State {
+    /// Checks that a volume can be created with this id, or that the volume with this id can be changed.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_volume(&self, id: DiskId, definition: &VolumeDefinition) -> Checked {
+        let VolumeDefinition { name, size, .. } = definition;
+        check_definition(definition)?;
+        let Ok((known_id, known)) = self.volume_named(name) else {
+            let is_taken = self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
+            if is_taken || self.vms.contains_key(&VmId(id.0)) {
+                return limits::invalid(format!("a disk with the id {id} exists already"));
+            }
+            return check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes");
+        };
+
+        if known_id != id {
+            return impossible(format!("a volume named {name} exists already: choose another name"));
+        }
+        let Some(more_mib) = size.0.checked_sub(known.definition.size.0) else {
+            return impossible(format!("volume {name} has {}, and cannot shrink to {size}", known.definition.size));
+        };
+        known.node.map_or(Ok(()), |node| self.check_space(node, more_mib))
+    }
+
+    pub(super) fn define_volume(&mut self, id: DiskId, definition: &VolumeDefinition, at: UnixMs) -> Outcome {
+        self.check_volume(id, definition)?;
+        match self.storage.volumes.get_mut(&id) {
+            Some(volume) => volume.definition = definition.clone(),
+            None => self.add_volume(id, definition.clone(), definition.name.clone(), at),
+        }
+        Ok(Answer::Done)
+    }
+
+    fn add_volume(&mut self, id: DiskId, definition: VolumeDefinition, serial: VolumeName, created_at: UnixMs) {
+        let volume = Volume { definition, serial, created_at, node: None, is_made: false, vm: None, releases: 0 };
+        self.storage.volumes.insert(id, volume);
+    }
+
+    fn volume(&self, id: DiskId) -> Result<&Volume, Rejection> {
+        self.storage.volumes.get(&id).ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
+    }
+
+    pub(super) fn delete_volume(&mut self, id: DiskId) -> Outcome {
+        let volume = self.volume(id)?;
+        self.check_unused(volume)?;
+        let node = volume.node;
+        self.storage.volumes.remove(&id);
+        self.drop_replicas_of(id);
+        self.retire(id, node);
+        Ok(Answer::Done)
+    }
+
+    /// Orders a node to delete the file of a volume.
+    fn retire(&mut self, id: DiskId, node: Option<NodeId>) {
+        if let Some(node) = node {
+            self.storage.replicas.entry(id).or_default().insert(node, Replica::Retired);
+        }
+    }
+
+    fn check_unused(&self, volume: &Volume) -> Checked {
+        let (name, Some(vm)) = (&volume.definition.name, volume.vm.and_then(|vm| self.vms.get(&vm))) else {
+            return Ok(());
+        };
+        impossible(format!("VM {} has volume {name}: run `blixard volume detach {name}` first", vm.name))
+    }
+
+    /// Checks that a VM on this node can have the volumes of its definition.
+    pub(super) fn check_volumes(&self, vm: VmId, node: Option<NodeId>, definition: &VmDefinition) -> Checked {
+        let mut all: Vec<&Volume> = self.volumes_of(vm).map(|(_, volume)| volume).collect();
+        let (mut listed, mut more_mib) = (BTreeSet::new(), 0_u64);
+        for name in &definition.volumes {
+            if !listed.insert(name) {
+                return limits::invalid(format!("volume {name} is named twice"));
+            }
+            let (_, volume) = self.volume_named(name)?;
+            if volume.vm == Some(vm) {
+                continue;
+            }
+
+            self.check_unused(volume)?;
+            self.check_not_restoring(vm)?;
+            if let Some(other) = all.iter().find(|other| other.serial == volume.serial) {
+                let (other, serial) = (&other.definition.name, &volume.serial);
+                return impossible(format!(
+                    "volumes {other} and {name} have the serial number {serial}: detach {other} first"
+                ));
+            }
+            more_mib += if volume.node == node { 0 } else { volume.definition.size.0 };
+            all.push(volume);
+        }
+        if all.iter().any(|volume| !listed.contains(&volume.definition.name)) {
+            self.check_not_restoring(vm)?;
+        }
+
+        at_most("volumes, with those that are being detached", all.len(), VOLUMES_PER_VM_MAX)?;
+        node.map_or(Ok(()), |node| self.check_space(node, more_mib))
+    }
+
+    /// Gives a VM the volumes that it lists, and those without a file its node. Releases the unlisted ones that its guest
+    /// cannot have.
+    pub(super) fn assign_volumes(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get(&id) else { return };
+        let (node, listed) = (vm.placement.map(|placement| placement.node), self.definition(vm).volumes.clone());
+        let is_elsewhere = |volume: &Volume| !volume.is_made || volume.node.is_none() || volume.node != node;
+        let unused = self.volumes_of(id).filter(|(_, volume)| self.is_detaching(volume) && is_elsewhere(volume));
+        for disk in unused.map(|(disk, _)| disk).collect::<Vec<_>>() {
+            self.release(disk);
+        }
+
+        let disks: Vec<DiskId> = listed.iter().filter_map(|name| Some(self.volume_named(name).ok()?.0)).collect();
+        for disk in disks {
+            let Some(volume) = self.storage.volumes.get_mut(&disk) else { continue };
+            volume.vm = Some(id);
+            if !volume.is_made {
+                volume.node = node;
+            }
+            self.storage.by_vm.entry(id).or_default().insert(disk);
+        }
+    }
+
+    pub(super) fn release(&mut self, id: DiskId) {
+        let Some(volume) = self.storage.volumes.get_mut(&id) else { return };
+        let Some(vm) = volume.vm.take() else { return };
+        volume.releases += 1;
+        if self.storage.by_vm.get_mut(&vm).is_some_and(|volumes| volumes.remove(&id) && volumes.is_empty()) {
+            self.storage.by_vm.remove(&vm);
+        }
+    }
+
+    fn volume_on(&mut self, id: DiskId, node: NodeId) -> Result<&mut Volume, Rejection> {
+        let volume = self.storage.volumes.get_mut(&id).filter(|volume| volume.node == Some(node));
+        volume.ok_or_else(|| Rejection::Impossible(format!("volume {id} is not on node {node}")))
+    }
+
+    pub(super) fn report_made(&mut self, id: DiskId, node: NodeId) -> Outcome {
+        self.volume_on(id, node)?.is_made = true;
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn report_released(&mut self, id: DiskId, node: NodeId, vm: VmId) -> Outcome {
+        if self.volume_on(id, node)?.vm != Some(vm) || !self.is_detaching(self.volume(id)?) {
+            return impossible(format!("volume {id} is not being detached"));
+        }
+        self.release(id);
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn report_arrival(&mut self, id: DiskId, promotion: Promotion, releases: u64) -> Outcome {
+        let group = self.disk_group(id).filter(|group| group.destination == Some(promotion.node));
+        let group = group.filter(|group| self.promotion_of(group).is_none());
+        let is_whole = self.replica(id, promotion.node).is_some_and(Replica::is_whole);
+        let Some(group) = group.filter(|_| is_whole && self.volume(id).is_ok_and(|it| it.releases == releases)) else {
+            return impossible(format!("volume {id} does not move to node {} with this content", promotion.node));
+        };
+        self.retire(id, group.node);
+        self.begin_promotion(id, promotion);
+        Ok(Answer::Done)
+    }
+
+    /// Checks that a VM has a volume for each one of a point.
+    ///
+    /// # Errors
+    /// When it lacks one.
+    pub fn check_volumes_of_point(&self, vm: &Vm, volumes: &[PointVolume]) -> Checked {
+        let has = |wanted: &PointVolume| {
+            let fits = |volume: &Volume| volume.serial == wanted.serial && volume.definition.size >= wanted.size;
+            self.volumes_of(vm.id).any(|(_, volume)| fits(volume) && !self.is_detaching(volume))
+        };
+        let Some(PointVolume { serial, size }) = volumes.iter().find(|wanted| !has(wanted)) else { return Ok(()) };
+        impossible(format!(
+            "VM {} had volume {serial} then: attach a volume of that name with at least {size}, or restore as a new VM",
+            vm.name
+        ))
+    }
+
+    /// Adds empty volumes for the copy of a point. Returns their names. It adds none if it fails.
+    pub(super) fn add_volumes_for(
+        &mut self,
+        vm: &VmName,
+        job: PointId,
+        volumes: &[PointVolume],
+        at: UnixMs,
+    ) -> Result<Vec<VolumeName>, Rejection> {
+        at_most("volumes", volumes.len(), VOLUMES_PER_VM_MAX)?;
+        let mut names = Vec::new();
+        for PointVolume { serial, size } in volumes {
+            let mut id = DiskId([0; 16]);
+            blake3::Hasher::new().update(&job.0).update(serial.as_str().as_bytes()).finalize_xof().fill(&mut id.0);
+            let choices =
+                [serial.to_string(), format!("{vm}-{serial}")].into_iter().filter_map(|name| name.parse().ok());
+            let name = choices.into_iter().find(|name| self.volume_named(name).is_err());
+            let name = name.unwrap_or_else(|| id.to_string().parse().expect("hexadecimal digits are a name"));
+
+            let definition = VolumeDefinition::new(name.clone(), *size);
+            let is_new = !self.storage.volumes.contains_key(&id);
+            let checked = if is_new {
+                self.check_volume(id, &definition)
+            } else {
+                limits::invalid(format!("{serial} is named twice"))
+            };
+            if let Err(rejection) = checked {
+                self.remove_new_volumes(&names);
+                return Err(rejection);
+            }
+            self.add_volume(id, definition, serial.clone(), at);
+            names.push(name);
+        }
+        Ok(names)
+    }
+
+    pub(super) fn remove_new_volumes(&mut self, names: &[VolumeName]) {
+        self.storage.volumes.retain(|_, volume| !names.contains(&volume.definition.name));
+    }
+}

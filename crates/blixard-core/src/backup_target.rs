@@ -1,0 +1,63 @@
+//! Targets: the folders and buckets that store backups.
+
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{self, Checked, TARGET_TEXT_BYTES_MAX};
+
+/// Location of backups, with the secrets for access to it. No answer of the API has the secrets.
+#[derive(Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupTarget {
+    /// `s3://BUCKET[/PATH]`, or the absolute path of a folder that all nodes mount.
+    pub location: String,
+    /// URL of the S3 server. Without a value, it is Amazon's server of the region.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// Region of the bucket. Without a value, it is `us-east-1`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// Id of the access key of a bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key_id: Option<String>,
+    /// Secret of that access key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_access_key: Option<String>,
+    /// Identity of `age` that encrypts the backups. Without a value, they are not encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+}
+
+impl BackupTarget {
+    /// Creates a target without credentials and without encryption.
+    pub fn new(location: impl Into<String>) -> Self {
+        let location = location.into();
+        Self { location, endpoint: None, region: None, access_key_id: None, secret_access_key: None, key: None }
+    }
+
+    /// Checks the form of all values. The errors repeat none of them.
+    ///
+    /// # Errors
+    /// When a value is empty, too long, or has a control character.
+    pub fn check(&self) -> Checked {
+        let values = [
+            ("the location", Some(&self.location)),
+            ("the endpoint", self.endpoint.as_ref()),
+            ("the region", self.region.as_ref()),
+            ("the id of the access key", self.access_key_id.as_ref()),
+            ("the secret access key", self.secret_access_key.as_ref()),
+            ("the key", self.key.as_ref()),
+        ];
+        let mut given = values.into_iter().filter_map(|(what, value)| Some((what, value?)));
+        given.try_for_each(|(what, value)| limits::text(what, value, TARGET_TEXT_BYTES_MAX))
+    }
+}
+
+impl fmt::Debug for BackupTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupTarget").field("location", &self.location).finish_non_exhaustive()
+    }
+}

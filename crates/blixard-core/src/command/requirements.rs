@@ -1,0 +1,123 @@
+//! Feature level and role that each kind of change needs.
+
+use crate::{Change, ClientRole, FeatureLevel, Job, JobTask};
+
+impl Change {
+    /// Returns the lowest feature level whose releases can read this change.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Self::InitCluster { .. }
+            | Self::ChangeSettings(_)
+            | Self::CreateToken(_)
+            | Self::RevokeToken(_)
+            | Self::AdmitNode { .. }
+            | Self::UpdateNode(_)
+            | Self::RemoveNode { .. }
+            | Self::GrantClient(_)
+            | Self::RevokeClient(_)
+            | Self::AddImage(_)
+            | Self::DeleteImage(_)
+            | Self::WantCopy { .. }
+            | Self::ReportCopy { .. }
+            | Self::CreateVm { .. }
+            | Self::StartVm(_)
+            | Self::StopVm { .. }
+            | Self::RestartVm { .. }
+            | Self::DeleteVm(_)
+            | Self::PlaceVm { .. }
+            | Self::ReportVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::Note(_)
+            | Self::SetDocumentsSecret(_)
+            | Self::ReleaseCopy { .. }
+            | Self::RecordDeed { .. }
+            | Self::RecordBoot { .. }
+            | Self::Prefetch { .. }
+            | Self::EndPrefetch { .. }
+            | Self::Recover { .. } => FeatureLevel::FIRST,
+            Self::RaiseLevel { level } => FeatureLevel::SECOND.max(*level),
+            Self::AddImageWithMode { .. }
+            | Self::ChangeVm { .. }
+            | Self::ReportGuest { .. }
+            | Self::AddRecipient { .. }
+            | Self::RemoveRecipient(_)
+            | Self::ReportDelivery { .. }
+            | Self::ReportDisk { .. } => FeatureLevel::SECOND,
+            Self::DefineVm(_)
+            | Self::DeleteVmAt { .. }
+            | Self::ReportVmDisk { .. }
+            | Self::RotateLogins(_)
+            | Self::AddTarget { .. }
+            | Self::RemoveTarget(_)
+            | Self::AddJob { .. }
+            | Self::DefineVmFrom { .. }
+            | Self::EndJob { .. }
+            | Self::DefineVolume { .. }
+            | Self::DeleteVolume(_)
+            | Self::SetReplicas { .. }
+            | Self::FailOver(_)
+            | Self::ReportStorage { .. }
+            | Self::ReportLogin { .. } => FeatureLevel::THIRD,
+        }
+    }
+
+    /// Returns the least role of a client that may request this change. Returns `None` for decisions and reports, which
+    /// only nodes may propose.
+    pub fn least_role(&self) -> Option<ClientRole> {
+        match self {
+            Self::AddJob { job: Job { task: JobTask::DeleteBackup(..) | JobTask::ScheduledBackup(_), .. }, .. }
+            | Self::ChangeSettings(_)
+            | Self::CreateToken(_)
+            | Self::RevokeToken(_)
+            | Self::RemoveNode { .. }
+            | Self::GrantClient(_)
+            | Self::AddRecipient { .. }
+            | Self::RemoveRecipient(_)
+            | Self::RotateLogins(_)
+            | Self::ReportLogin { .. }
+            | Self::AddTarget { .. }
+            | Self::RemoveTarget(_)
+            | Self::RevokeClient(_) => Some(ClientRole::Admin),
+            Self::AddImage(_)
+            | Self::DeleteImage(_)
+            | Self::CreateVm { .. }
+            | Self::StartVm(_)
+            | Self::StopVm { .. }
+            | Self::RestartVm { .. }
+            | Self::AddImageWithMode { .. }
+            | Self::ChangeVm { .. }
+            | Self::DefineVm(_)
+            | Self::DeleteVmAt { .. }
+            | Self::AddJob { .. }
+            | Self::DefineVmFrom { .. }
+            | Self::DefineVolume { .. }
+            | Self::DeleteVolume(_)
+            | Self::FailOver(_)
+            | Self::DeleteVm(_) => Some(ClientRole::Operator),
+            Self::InitCluster { .. }
+            | Self::AdmitNode { .. }
+            | Self::UpdateNode(_)
+            | Self::WantCopy { .. }
+            | Self::ReportCopy { .. }
+            | Self::PlaceVm { .. }
+            | Self::ReportVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::Note(_)
+            | Self::SetDocumentsSecret(_)
+            | Self::ReleaseCopy { .. }
+            | Self::RecordDeed { .. }
+            | Self::RecordBoot { .. }
+            | Self::Prefetch { .. }
+            | Self::EndPrefetch { .. }
+            | Self::Recover { .. }
+            | Self::ReportGuest { .. }
+            | Self::ReportDelivery { .. }
+            | Self::ReportDisk { .. }
+            | Self::ReportVmDisk { .. }
+            | Self::EndJob { .. }
+            | Self::SetReplicas { .. }
+            | Self::ReportStorage { .. }
+            | Self::RaiseLevel { .. } => None,
+        }
+    }
+}

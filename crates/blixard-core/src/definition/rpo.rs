@@ -1,0 +1,63 @@
+//! Recovery point objective: the age that the replicas of a VM should not exceed.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::text::{Text, shortened};
+
+pub(super) const PATTERN: &str = "^[0-9]+[smh]$";
+const UNITS: [(&str, u32); 3] = [("h", 3600), ("m", 60), ("s", 1)];
+const SECONDS_MAX: u32 = 24 * 3600;
+
+/// Age that a replica should not exceed, from 1 s to 24 h. The default is 30 s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rpo {
+    seconds: u32,
+}
+
+impl Rpo {
+    /// Returns the age in milliseconds.
+    pub fn ms(self) -> u64 {
+        u64::from(self.seconds) * 1000
+    }
+}
+
+impl Default for Rpo {
+    fn default() -> Self {
+        Self { seconds: 30 }
+    }
+}
+
+impl FromStr for Rpo {
+    type Err = String;
+
+    fn from_str(given: &str) -> Result<Self, String> {
+        let text = given.trim().to_ascii_lowercase();
+        let counted =
+            |(unit, seconds): &(&str, u32)| text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(*seconds);
+        let seconds = UNITS.iter().find_map(counted).filter(|seconds| (1..=SECONDS_MAX).contains(seconds));
+        seconds
+            .map(|seconds| Self { seconds })
+            .ok_or_else(|| format!("{:?} is not {}", shortened(given), Self::EXPECTED))
+    }
+}
+
+impl fmt::Display for Rpo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (unit, seconds) =
+            UNITS.into_iter().find(|(_, unit)| self.seconds.is_multiple_of(*unit)).unwrap_or(("s", 1));
+        write!(f, "{}{unit}", self.seconds / seconds)
+    }
+}
+
+impl Text for Rpo {
+    const EXPECTED: &str = "a time from 1s to 24h, such as 30s or 5m";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text.parse()
+    }
+
+    fn text(&self) -> String {
+        self.to_string()
+    }
+}

@@ -1,0 +1,266 @@
+//! Groups of disks that are copied together, and the work that they give a node.
+//!
+//! A VM forms a group with its own disk and the volumes that it has on its node. Every other volume is a group of its
+//! own. A group has the id of its VM or volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    BlobHash, DiskId, GroupName, Mebibytes, NodeId, Promotion, Rejection, Replica, Rpo, State, Vm, VmId, Volume,
+    VolumeName,
+};
+
+/// Disks of which points are made together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskGroup {
+    /// Id of the VM or volume.
+    pub id: DiskId,
+    /// Its name.
+    pub name: GroupName,
+    /// Its node, unless that was removed.
+    pub node: Option<NodeId>,
+    /// The disks. The own disk of a VM comes first.
+    pub disks: Vec<GroupDisk>,
+    /// Number of replicas that it should have.
+    pub replicas: u8,
+    /// Age that they should not exceed.
+    pub rpo: Rpo,
+    /// Node to which a volume has to move.
+    pub destination: Option<NodeId>,
+}
+
+/// Disk in a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupDisk {
+    /// Its id.
+    pub id: DiskId,
+    /// Serial number of a volume. The own disk of a VM has none.
+    pub serial: Option<VolumeName>,
+    /// Its size.
+    pub size: Mebibytes,
+}
+
+/// Work of a node on volumes or replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum DiskDuty {
+    /// Create the file of a volume.
+    Create(DiskId),
+    /// Take a volume from the guest of a VM that no longer lists it.
+    Release(DiskId, VmId),
+    /// Keep the replicas of a group up to date.
+    Replicate(DiskId),
+    /// Report the replicas of an own group that fall behind.
+    Watch(DiskId),
+    /// Promote the replicas of a group that wait for that.
+    Promote(DiskId),
+    /// Delete the replica of a disk.
+    Delete(DiskId),
+}
+
+impl DiskGroup {
+    /// Returns the id of the VM, if the group is one.
+    pub fn vm(&self) -> Option<VmId> {
+        self.name.vm().map(|_| VmId(self.id.0))
+    }
+
+    /// Returns the size of all its disks, in MiB.
+    pub fn mib(&self) -> u64 {
+        self.disks.iter().fold(0, |sum, disk| sum.saturating_add(disk.size.0))
+    }
+}
+
+impl GroupDisk {
+    fn of_volume(id: DiskId, volume: &Volume) -> Self {
+        Self { id, serial: Some(volume.serial.clone()), size: volume.definition.size }
+    }
+}
+
+fn node_of(vm: &Vm) -> Option<NodeId> {
+    vm.placement.map(|placement| placement.node)
+}
+
+impl State {
+    /// Returns the volume with this name.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn volume_named(&self, name: &VolumeName) -> Result<(DiskId, &Volume), Rejection> {
+        let found = self.storage.volumes.iter().find(|(_, volume)| volume.definition.name == *name);
+        found.map(|(id, volume)| (*id, volume)).ok_or_else(|| Rejection::UnknownVolume(name.clone()))
+    }
+
+    /// Returns the volumes that a VM lists, and those that its guest may still use.
+    pub fn volumes_of(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
+        self.storage.by_vm.get(&vm).into_iter().flatten().filter_map(|id| Some((*id, self.storage.volumes.get(id)?)))
+    }
+
+    /// Returns true if a VM has a volume that it no longer lists.
+    pub fn is_detaching(&self, volume: &Volume) -> bool {
+        let vm = volume.vm.and_then(|vm| self.vms.get(&vm));
+        vm.is_some_and(|vm| !self.definition(vm).volumes.contains(&volume.definition.name))
+    }
+
+    /// Returns true if a volume belongs to the group of its VM.
+    fn is_with_vm(&self, volume: &Volume) -> bool {
+        let Some(vm) = volume.vm.and_then(|vm| self.vms.get(&vm)) else { return false };
+        volume.is_made && volume.node == node_of(vm) && (volume.node.is_some() || self.awaits_failover(vm))
+    }
+
+    /// Returns the volumes whose files the guest of a VM can use.
+    pub fn ready_volumes(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
+        self.volumes_of(vm).filter(|(id, volume)| self.is_with_vm(volume) && !self.storage.promotions.contains_key(id))
+    }
+
+    /// Returns a volume that a VM lists, and that is not ready on its node.
+    pub fn awaited_volume(&self, vm: VmId) -> Option<&Volume> {
+        let is_ready = |id: DiskId| self.ready_volumes(vm).any(|(ready, _)| ready == id);
+        self.volumes_of(vm).find(|(id, volume)| !is_ready(*id) && !self.is_detaching(volume)).map(|(_, volume)| volume)
+    }
+
+    /// Returns true if the node of a VM was removed, and another one has a whole replica of its disk. The scheduler does
+    /// not place such a VM, because it would begin from its image.
+    pub fn awaits_failover(&self, vm: &Vm) -> bool {
+        vm.placement.is_none() && self.has_whole_replica(DiskId::of_vm(vm.id))
+    }
+
+    /// Returns true if a node has a complete point of a disk.
+    pub fn has_whole_replica(&self, disk: DiskId) -> bool {
+        self.storage.replicas.get(&disk).is_some_and(|replicas| replicas.values().any(|replica| replica.is_whole()))
+    }
+
+    /// Returns the group with this id. A VM that is being deleted is none, and no group has a disk that was never made.
+    pub fn disk_group(&self, id: DiskId) -> Option<DiskGroup> {
+        if let Some(volume) = self.storage.volumes.get(&id) {
+            let vm = volume.vm.and_then(|vm| self.vms.get(&vm)).filter(|_| !self.is_detaching(volume));
+            return (volume.is_made && !self.is_with_vm(volume)).then(|| DiskGroup {
+                id,
+                name: GroupName::Volume(volume.definition.name.clone()),
+                node: volume.node,
+                disks: vec![GroupDisk::of_volume(id, volume)],
+                replicas: volume.definition.replicas,
+                rpo: Rpo::default(),
+                destination: vm.and_then(node_of),
+            });
+        }
+
+        let vm = self.vms.get(&VmId(id.0)).filter(|vm| !vm.desired.deleting)?;
+        let definition = self.definition(vm);
+        let own = definition.disks.first().map(|disk| GroupDisk { id, serial: None, size: disk.size });
+        let own = own.filter(|_| self.is_disk_made(vm.id));
+        let volumes = || self.volumes_of(vm.id).filter(|(_, volume)| self.is_with_vm(volume));
+        let disks: Vec<_> = own.into_iter().chain(volumes().map(|(id, it)| GroupDisk::of_volume(id, it))).collect();
+        let replicas = volumes().map(|(_, volume)| volume.definition.replicas).fold(definition.replicas, u8::max);
+        let (name, rpo) = (GroupName::Vm(vm.name.clone()), definition.rpo);
+        (!disks.is_empty()).then_some(DiskGroup {
+            id,
+            name,
+            node: node_of(vm),
+            disks,
+            replicas,
+            rpo,
+            destination: None,
+        })
+    }
+
+    /// Returns the groups that a node has.
+    pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = DiskGroup> {
+        let volumes = self.storage.volumes.iter().filter(move |(_, it)| it.node == Some(node)).map(|(id, _)| *id);
+        self.vms_on(node).map(|vm| DiskId::of_vm(vm.id)).chain(volumes).filter_map(|id| self.disk_group(id))
+    }
+
+    /// Returns the id of the group to which a disk belongs.
+    pub fn group_id_of(&self, disk: DiskId) -> DiskId {
+        let volume = self.storage.volumes.get(&disk).filter(|volume| self.is_with_vm(volume));
+        volume.and_then(|volume| volume.vm).map_or(disk, DiskId::of_vm)
+    }
+
+    /// Returns the state of a node's replica of a disk.
+    pub fn replica(&self, disk: DiskId, node: NodeId) -> Option<Replica> {
+        self.storage.replicas.get(&disk)?.get(&node).copied()
+    }
+
+    /// Returns the replicas of a group. One is whole only if it has all disks.
+    pub fn replicas_of(&self, group: &DiskGroup) -> BTreeMap<NodeId, Replica> {
+        let entries = group.disks.iter().filter_map(|disk| self.storage.replicas.get(&disk.id)).flatten();
+        let nodes = entries.filter(|(node, replica)| replica.is_wanted() && Some(**node) != group.node);
+        let combined = |node: NodeId| {
+            let all = || group.disks.iter().map(move |disk| self.replica(disk.id, node));
+            Replica::wanted(all().all(|it| it.is_some_and(Replica::is_whole)), all().flatten().any(Replica::is_behind))
+        };
+        nodes.map(|(node, _)| (*node, combined(*node))).collect()
+    }
+
+    /// Returns a promotion for which disks of a group wait.
+    pub fn promotion_of(&self, group: &DiskGroup) -> Option<Promotion> {
+        group.disks.iter().find_map(|disk| self.storage.promotions.get(&disk.id)).copied()
+    }
+
+    /// Returns a value while nothing writes to the disks of a group. Equal values mean equal content.
+    pub fn version_at_rest(&self, group: &DiskGroup) -> Option<BlobHash> {
+        let mut facts = format!("{:?}", group.node);
+        if let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) {
+            let points = self.points_of(vm.id);
+            if !vm.is_run_over() || points.is_restoring() {
+                return None;
+            }
+            facts += &format!(" {} {} {:?}", vm.epoch, vm.desired.run, points.ended.back().map(|job| job.id));
+        }
+        for disk in &group.disks {
+            let releases = self.storage.volumes.get(&disk.id).map(|volume| volume.releases);
+            facts += &format!(" {} {} {releases:?}", disk.id, disk.size);
+        }
+        Some(BlobHash(*blake3::hash(facts.as_bytes()).as_bytes()))
+    }
+
+    /// Returns the VMs of whose disk a node has to keep a replica, which needs their image.
+    pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        let here = self.storage.replicas.iter().filter(move |(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
+        here.filter_map(|(disk, _)| self.vms.get(&VmId(disk.0)))
+    }
+
+    /// Returns the space that each volume and each replica reserves on its node, in MiB.
+    pub(crate) fn storage_reservations(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        let size_of = |disk: &DiskId| match self.storage.volumes.get(disk) {
+            Some(volume) => volume.definition.size.0,
+            None => self.vms.get(&VmId(disk.0)).map_or(0, |vm| vm.reserved().disk_mib),
+        };
+        let replicas = self.storage.replicas.iter().flat_map(move |(disk, replicas)| {
+            // The disk itself reserves the space on the node that promotes it.
+            let promoting = self.storage.promotions.get(disk).map(|promotion| promotion.node);
+            let counted = replicas.iter().filter(move |(node, it)| it.is_wanted() && Some(**node) != promoting);
+            counted.map(move |(node, _)| (*node, size_of(disk)))
+        });
+        self.storage
+            .volumes
+            .values()
+            .filter_map(|volume| Some((volume.node?, volume.definition.size.0)))
+            .chain(replicas)
+    }
+
+    /// Returns all work that a node has with volumes and replicas.
+    pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskDuty> {
+        let mut duties = BTreeSet::new();
+        for (id, volume) in self.storage.volumes.iter().filter(|(_, volume)| volume.node == Some(me)) {
+            duties.extend((!volume.is_made).then_some(DiskDuty::Create(*id)));
+            duties.extend(volume.vm.filter(|_| self.is_detaching(volume)).map(|vm| DiskDuty::Release(*id, vm)));
+        }
+
+        for (disk, replicas) in &self.storage.replicas {
+            let (group, own) = (self.group_id_of(*disk), replicas.get(&me));
+            let node = match self.storage.volumes.get(disk) {
+                Some(volume) => volume.node,
+                None => self.vms.get(&VmId(disk.0)).and_then(node_of),
+            };
+            duties.extend(match own {
+                Some(replica) if !replica.is_wanted() => Some(DiskDuty::Delete(*disk)),
+                _ if node != Some(me) => own.map(|_| DiskDuty::Replicate(group)),
+                _ if self.storage.promotions.contains_key(disk) => Some(DiskDuty::Promote(group)),
+                _ => Some(DiskDuty::Watch(group)),
+            });
+        }
+        duties
+    }
+}

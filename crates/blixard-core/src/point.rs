@@ -1,0 +1,334 @@
+//! Snapshots, backups, and the jobs with which a VM's node makes and restores them, from feature level 3 on.
+//!
+//! A point is the content of a VM's disk, volumes and UEFI variables at one instant. The state lists the snapshots. It knows only
+//! the last backup of each VM, because a target lists its own.
+//!
+//! ```text
+//!            AddJob, DefineVmFrom            EndJob
+//! (nothing) ----------------------> queued ---------> ended, with or without a failure
+//! ```
+//!
+//! A node works on one job of a VM at a time. It begins a job again after a crash, so each can be repeated.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::names::name_type;
+use crate::{BackupTarget, LoginGeneration, Mebibytes, PointId, TargetName, UnixMs, VmId, VmName, VolumeName};
+
+name_type!(
+    /// Name of a snapshot: lower-case letters, digits, `.`, `_` and `-`, at most 63.
+    SnapshotName, "a snapshot name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
+);
+
+/// Targets for backups, and the points of all VMs.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Points {
+    /// Targets, by name.
+    pub targets: BTreeMap<TargetName, BackupTarget>,
+    /// VMs that have had a job.
+    pub vms: BTreeMap<VmId, VmPoints>,
+}
+
+/// Points and jobs of one VM.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VmPoints {
+    /// Complete snapshots, oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// Jobs that have not ended, oldest first.
+    pub jobs: Vec<Job>,
+    /// The last jobs that have ended, oldest first.
+    pub ended: VecDeque<EndedJob>,
+    /// The newest backup.
+    pub last_backup: Option<LastBackup>,
+    /// Failure of the last backup job, unless that has succeeded.
+    pub backup_failure: Option<BackupFailure>,
+}
+
+/// State of the guest's data in a point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Consistency {
+    /// The guest did not run.
+    Stopped,
+    /// The guest's agent had flushed and frozen its file systems.
+    Frozen,
+    /// The guest ran. The point is like its disk after a power loss.
+    Crash,
+    /// A state that only a newer release knows.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Summary of a complete point.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Point {
+    /// Id of the point, and of the job that has made it.
+    pub id: PointId,
+    /// Instant of the point, by the clock of the VM's node.
+    pub created_at: UnixMs,
+    /// State of the guest's data.
+    pub consistency: Consistency,
+    /// Size of the VM's own disk.
+    pub disk_bytes: u64,
+    /// Bytes of all disks that differ from the image and are not zeros, in whole MiB.
+    pub data_bytes: u64,
+    /// Space that the point has added to its repository.
+    pub added_bytes: u64,
+    /// Volumes that the VM had.
+    pub volumes: Vec<PointVolume>,
+}
+
+/// A volume in a point.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PointVolume {
+    /// Its serial number. A restore writes to the volume that has the same.
+    pub serial: VolumeName,
+    /// Its size.
+    pub size: Mebibytes,
+}
+
+impl PointVolume {
+    /// Describes a volume.
+    pub fn new(serial: VolumeName, size: Mebibytes) -> Self {
+        Self { serial, size }
+    }
+}
+
+/// A point that the VM's own node stores.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// Name, unique among the snapshots of the VM.
+    pub name: SnapshotName,
+    /// The point.
+    pub point: Point,
+}
+
+/// A point on a target.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Backup {
+    /// Id of the backup.
+    pub id: PointId,
+    /// Id of its VM.
+    pub vm_id: VmId,
+    /// Name that the VM had; `null` if the manifest is damaged.
+    pub vm: Option<VmName>,
+    /// The point; `null` if the manifest is damaged.
+    pub point: Option<Point>,
+    /// True if a schedule has made the backup, so that a retention may delete it.
+    pub is_scheduled: bool,
+    /// Damage that was found. Only a verification reads more than the manifest.
+    pub damage: Option<String>,
+}
+
+/// The newest backup of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LastBackup {
+    /// Target that has the backup.
+    pub target: TargetName,
+    /// The point.
+    pub point: Point,
+}
+
+/// Failure of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BackupFailure {
+    /// Time of the failure.
+    pub at: UnixMs,
+    /// Its cause.
+    pub reason: String,
+}
+
+/// Work for the node of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Job {
+    /// Id of the job, and of the point if it makes one.
+    pub id: PointId,
+    /// The work.
+    pub task: JobTask,
+}
+
+/// Kind of a job, with its arguments.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum JobTask {
+    /// Make a snapshot.
+    Snapshot(SnapshotName),
+    /// Free the space of a snapshot. The state stops listing it when it accepts the job.
+    DeleteSnapshot(PointId),
+    /// Make a backup that stays until a user deletes it.
+    Backup(TargetName),
+    /// Make a backup, then delete the scheduled ones that the VM's policy no longer keeps.
+    ScheduledBackup(TargetName),
+    /// Delete a backup.
+    DeleteBackup(TargetName, PointId),
+    /// Replace the disks and the UEFI variables. The VM cannot start meanwhile.
+    Restore(RestoreSource),
+}
+
+/// Origin of the content that a restore writes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RestoreSource {
+    /// A new point of another VM on the same node.
+    Vm(VmId),
+    /// A snapshot of a VM on the same node.
+    Snapshot(VmId, PointId),
+    /// A backup.
+    Backup(TargetName, PointId),
+}
+
+/// Authority for logins that the guest of a point trusts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PointLogin {
+    /// The authority.
+    pub trusted: LoginGeneration,
+    /// True if the guest trusts no earlier one.
+    pub is_exclusive: bool,
+}
+
+/// Result of a job, as its node reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum JobResult {
+    /// The snapshot or backup is complete.
+    Made(Point),
+    /// The snapshot or backup is gone.
+    Deleted,
+    /// The VM has the content of the point. A guest that keeps its identity trusts this authority.
+    Restored(Option<PointLogin>),
+    /// The job has failed, for this reason.
+    Failed(String),
+}
+
+/// A job that has ended.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct EndedJob {
+    /// Id of the job.
+    pub id: PointId,
+    /// Cause of its failure; `null` if it has succeeded.
+    pub failure: Option<String>,
+}
+
+impl Point {
+    /// Creates the summary of an empty point.
+    pub fn new(id: PointId, created_at: UnixMs, consistency: Consistency) -> Self {
+        Self { id, created_at, consistency, disk_bytes: 0, data_bytes: 0, added_bytes: 0, volumes: Vec::new() }
+    }
+}
+
+impl Backup {
+    /// Describes a backup whose manifest has not been read.
+    pub fn new(id: PointId, vm_id: VmId) -> Self {
+        Self { id, vm_id, vm: None, point: None, is_scheduled: false, damage: None }
+    }
+}
+
+impl PointLogin {
+    /// Describes the authority of a guest.
+    pub fn new(trusted: LoginGeneration, is_exclusive: bool) -> Self {
+        Self { trusted, is_exclusive }
+    }
+}
+
+impl Job {
+    /// Creates a job.
+    pub fn new(id: PointId, task: JobTask) -> Self {
+        Self { id, task }
+    }
+}
+
+impl JobTask {
+    /// Returns the target that the job uses.
+    pub fn target(&self) -> Option<&TargetName> {
+        match self {
+            Self::Backup(target)
+            | Self::ScheduledBackup(target)
+            | Self::DeleteBackup(target, _)
+            | Self::Restore(RestoreSource::Backup(target, _)) => Some(target),
+            Self::Snapshot(_) | Self::DeleteSnapshot(_) | Self::Restore(_) => None,
+        }
+    }
+
+    /// Returns true for a job that writes to a target. It may take hours, so other work on the VM interrupts it.
+    pub fn is_background(&self) -> bool {
+        matches!(self, Self::Backup(_) | Self::ScheduledBackup(_) | Self::DeleteBackup(..))
+    }
+
+    /// Returns the names of the events for its success and for its failure.
+    pub(crate) fn event_names(&self) -> [&'static str; 2] {
+        match self {
+            Self::Snapshot(_) => ["snapshot made", "snapshot failed"],
+            Self::DeleteSnapshot(_) => ["snapshot deleted", "deletion failed"],
+            Self::Backup(_) | Self::ScheduledBackup(_) => ["backup made", "backup failed"],
+            Self::DeleteBackup(..) => ["backup deleted", "deletion failed"],
+            Self::Restore(_) => ["disk restored", "restore failed"],
+        }
+    }
+
+    pub(crate) fn is_backup(&self) -> bool {
+        matches!(self, Self::Backup(_) | Self::ScheduledBackup(_))
+    }
+}
+
+impl fmt::Display for JobTask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Snapshot(name) => write!(f, "snapshot {name}"),
+            Self::DeleteSnapshot(id) => write!(f, "deletion of snapshot {id}"),
+            Self::Backup(target) | Self::ScheduledBackup(target) => write!(f, "backup to {target}"),
+            Self::DeleteBackup(target, id) => write!(f, "deletion of backup {id} on {target}"),
+            Self::Restore(RestoreSource::Vm(_)) => f.write_str("copy of another VM's disk"),
+            Self::Restore(RestoreSource::Snapshot(_, id)) => write!(f, "restore of snapshot {id}"),
+            Self::Restore(RestoreSource::Backup(target, id)) => write!(f, "restore of backup {id} from {target}"),
+        }
+    }
+}
+
+impl fmt::Display for Consistency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Stopped => "stopped",
+            Self::Frozen => "frozen",
+            Self::Crash => "crash",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+impl VmPoints {
+    /// Returns the snapshot with this name.
+    pub fn snapshot(&self, name: &SnapshotName) -> Option<&Snapshot> {
+        self.snapshots.iter().find(|snapshot| snapshot.name == *name)
+    }
+
+    /// Returns the job on which the VM's node has to work now.
+    pub fn next_job(&self) -> Option<&Job> {
+        self.jobs.iter().find(|job| !job.task.is_background()).or(self.jobs.first())
+    }
+
+    /// Returns true until all restores of the VM have ended.
+    pub fn is_restoring(&self) -> bool {
+        self.jobs.iter().any(|job| matches!(job.task, JobTask::Restore(_)))
+    }
+}

@@ -1,0 +1,86 @@
+//! Chooses the nodes that keep replicas.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::fit::check_labels;
+use crate::{DiskGroup, DiskId, Node, NodeId, Replica, State, VmId};
+
+/// Nodes as the leader sees them, and the space that each has left in MiB.
+struct Choice<'a> {
+    present: &'a BTreeSet<NodeId>,
+    reachable: &'a BTreeSet<NodeId>,
+    free_mib: BTreeMap<NodeId, u64>,
+}
+
+impl State {
+    /// Returns the groups whose replicas have to change, each with all nodes that should have one.
+    ///
+    /// A replica counts while its node is `present`, as in [`plan_copies`](Self::plan_copies). New ones go to `reachable`
+    /// nodes: first to those in zones without a copy, then to those with the most space. A replica that is too many is
+    /// dropped only when all that stay are whole.
+    pub fn plan_replicas(
+        &self,
+        present: &BTreeSet<NodeId>,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
+        let of_vms = self.vms.values().filter(|vm| self.definition(vm).replicas > 0).map(|vm| DiskId::of_vm(vm.id));
+        let others = self.storage.volumes.keys().chain(self.storage.replicas.keys());
+        let ids: BTreeSet<DiskId> = of_vms.chain(others.map(|disk| self.group_id_of(*disk))).collect();
+        if ids.is_empty() {
+            return Vec::new();
+        }
+
+        let loads = self.loads(None);
+        let free = |node: &Node| node.capacity.allocatable().minus(loads[&node.id].used()).disk_mib;
+        let free_mib = self.nodes.values().map(|node| (node.id, free(node))).collect();
+        let mut choice = Choice { present, reachable, free_mib };
+
+        let groups = ids.into_iter().filter_map(|id| self.disk_group(id));
+        let settled = groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
+        let change = |group: DiskGroup| {
+            let nodes = self.replica_nodes(&group, &mut choice);
+            // A node first deletes a dropped replica, and gets a new one afterwards.
+            let is_listed = |node: &NodeId| group.disks.iter().all(|disk| self.replica(disk.id, *node).is_some());
+            let is_done = nodes.iter().all(is_listed) && self.replicas_of(&group).keys().all(|it| nodes.contains(it));
+            (!is_done).then_some((group.id, nodes))
+        };
+        settled.filter_map(change).collect()
+    }
+
+    fn replica_nodes(&self, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
+        let (existing, wanted) = (self.replicas_of(group), usize::from(group.replicas));
+        let mut ranked: Vec<NodeId> = existing.keys().copied().filter(|node| choice.present.contains(node)).collect();
+        let has_first_disk = |node| self.replica(group.disks[0].id, node).is_some_and(Replica::is_whole);
+        ranked.sort_by_key(|node| (!existing[node].is_whole(), !has_first_disk(*node), existing[node].is_behind()));
+        let mut chosen: BTreeSet<NodeId> = ranked.into_iter().take(wanted).collect();
+
+        while chosen.len() < wanted {
+            let pairs = |node: NodeId| self.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]));
+            let fitting = choice.free_mib.iter().filter(|(node, free_mib)| {
+                let is_new = Some(**node) != group.node && !chosen.contains(node);
+                is_new
+                    && **free_mib >= group.mib()
+                    && choice.reachable.contains(node)
+                    && self.may_copy_to(group, **node)
+            });
+            let best = fitting.map(|(node, free_mib)| (pairs(*node), Reverse(*free_mib), *node)).min();
+            let Some((_, Reverse(free_mib), node)) = best else { break };
+            choice.free_mib.insert(node, free_mib - group.mib());
+            chosen.insert(node);
+        }
+
+        let is_whole = |node: &NodeId| existing.get(node).is_some_and(|replica| replica.is_whole());
+        if chosen.len() < wanted || !chosen.iter().all(is_whole) {
+            chosen.extend(existing.keys());
+        }
+        chosen.extend(group.destination);
+        chosen
+    }
+
+    /// Returns true if a node has the labels that a VM requires, and has its image or can get it.
+    fn may_copy_to(&self, group: &DiskGroup, node: NodeId) -> bool {
+        let Some((vm, node)) = self.vms.get(&VmId(group.id.0)).zip(self.nodes.get(&node)) else { return true };
+        check_labels(&self.definition(vm), node).is_ok() && self.image_for(node, vm, |_| true).is_ok()
+    }
+}

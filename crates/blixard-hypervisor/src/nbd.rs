@@ -1,0 +1,243 @@
+//! Blocking client of the NBD protocol, for the exports of QEMU. It has one request in progress at a time.
+//!
+//! The server may be under the control of a guest, so each length is checked before memory is allocated.
+
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+const SERVER_MAGIC: &[u8; 8] = b"NBDMAGIC";
+const OPTION_MAGIC: &[u8; 8] = b"IHAVEOPT";
+const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
+const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
+/// Flags of a client that uses the fixed new style of negotiation, without padding.
+const CLIENT_FLAGS: u32 = 3;
+
+const OPTION_GO: u32 = 7;
+const OPTION_STRUCTURED_REPLY: u32 = 8;
+const OPTION_SET_CONTEXTS: u32 = 10;
+const OPTION_REPLY_DONE: u32 = 1;
+const OPTION_REPLY_ERROR_FROM: u32 = 1 << 31;
+
+const READ: u16 = 0;
+const WRITE: u16 = 1;
+const FLUSH: u16 = 3;
+const WRITE_ZEROES: u16 = 6;
+const BLOCK_STATUS: u16 = 7;
+/// Flag of a read that makes the server send data instead of holes. QEMU's search for holes races with the guest.
+const DO_NOT_FRAGMENT: u16 = 1 << 2;
+
+const REPLY_IS_LAST: u16 = 1;
+const REPLY_ERROR_FROM: u16 = 1 << 15;
+const REPLY_DATA: u16 = 1;
+const REPLY_STATUS: u16 = 5;
+
+/// Longest read. QEMU cannot pause its guest while a reply waits, so each must fit into the buffer of the socket.
+const READ_BYTES_MAX: usize = 128 << 10;
+/// Limits of the replies to one option or request.
+const REPLY_BYTES_MAX: usize = 8 << 20;
+const REPLY_PARTS_MAX: usize = 16;
+/// Time limit of one read or write on the socket. A flush of a large disk is the slowest request.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Property of the ranges of an export that the server can report.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Context {
+    /// Position of the first image of the chain that has the range, from 1 on. It is 0 if none has it.
+    Depth,
+    /// Flags, of which [`READS_AS_ZEROS`] is one.
+    Allocation,
+    /// 1 for a range that the bitmap of the export marks, else 0.
+    Dirty,
+}
+
+pub(crate) const READS_AS_ZEROS: u32 = 2;
+
+/// Connection to one export.
+pub(crate) struct Export {
+    stream: UnixStream,
+    pub(crate) bytes: u64,
+    /// Numbers that the server has given to the contexts.
+    context_ids: Vec<[u8; 4]>,
+}
+
+impl Export {
+    pub(crate) fn open(stream: UnixStream, name: &str, bitmap: Option<&str>) -> io::Result<Self> {
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
+        let mut export = Self { stream, bytes: 0, context_ids: Vec::new() };
+        if (&export.take()?, &export.take()?) != (SERVER_MAGIC, OPTION_MAGIC) {
+            return Err(invalid("greeting"));
+        }
+        export.take::<2>()?;
+        export.stream.write_all(&CLIENT_FLAGS.to_be_bytes())?;
+        export.option(OPTION_STRUCTURED_REPLY, &[])?;
+
+        let counted = |text: &str| [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
+        // The order is that of `Context`.
+        let mut names = vec!["qemu:allocation-depth".to_owned(), "base:allocation".to_owned()];
+        names.extend(bitmap.map(|bitmap| format!("qemu:dirty-bitmap:{bitmap}")));
+        let count = (names.len() as u32).to_be_bytes().into();
+        let queries = [counted(name), count, names.iter().flat_map(|name| counted(name)).collect()];
+        let contexts = export.option(OPTION_SET_CONTEXTS, &queries.concat())?;
+        for wanted in names {
+            let mut offered = contexts.iter().filter_map(|reply| reply.split_first_chunk());
+            let found = offered.find(|(_, name)| *name == wanted.as_bytes());
+            export.context_ids.push(*found.ok_or_else(|| invalid("list of contexts"))?.0);
+        }
+
+        // The information of kind 0 begins with the size.
+        let information = export.option(OPTION_GO, &[counted(name), vec![0, 0]].concat())?;
+        let size = information.iter().find_map(|reply| reply.strip_prefix(&[0, 0])?.first_chunk());
+        export.bytes = u64::from_be_bytes(*size.ok_or_else(|| invalid("description of the export"))?);
+        Ok(export)
+    }
+
+    /// Returns true if the export has the context [`Context::Dirty`].
+    pub(crate) fn has_bitmap(&self) -> bool {
+        self.context_ids.len() > Context::Dirty as usize
+    }
+
+    pub(crate) fn read(&mut self, range: Range<u64>) -> io::Result<Vec<u8>> {
+        let mut content = Vec::with_capacity((range.end - range.start) as usize);
+        for start in range.clone().step_by(READ_BYTES_MAX) {
+            let end = range.end.min(start + READ_BYTES_MAX as u64);
+            let parts = self.request(READ, DO_NOT_FRAGMENT, start..end, &[])?;
+            let data = parts.iter().find(|(kind, _)| *kind == REPLY_DATA);
+            let data = data.and_then(|(_, payload)| payload.strip_prefix(&start.to_be_bytes()));
+            content.extend(data.filter(|data| data.len() as u64 == end - start).ok_or_else(|| invalid("data"))?);
+        }
+        Ok(content)
+    }
+
+    pub(crate) fn write(&mut self, start: u64, content: &[u8]) -> io::Result<()> {
+        self.request(WRITE, 0, start..start + content.len() as u64, content).map(drop)
+    }
+
+    pub(crate) fn write_zeros(&mut self, range: Range<u64>) -> io::Result<()> {
+        self.request(WRITE_ZEROES, 0, range, &[]).map(drop)
+    }
+
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        self.request(FLUSH, 0, 0..0, &[]).map(drop)
+    }
+
+    /// Calls `each` with consecutive ranges that cover `range`, and with their values in a context.
+    pub(crate) fn status(
+        &mut self,
+        context: Context,
+        mut range: Range<u64>,
+        mut each: impl FnMut(Range<u64>, u32),
+    ) -> io::Result<()> {
+        let id = self.context_ids[context as usize];
+        while !range.is_empty() {
+            let parts = self.request(BLOCK_STATUS, 0, range.clone(), &[])?;
+            let mut statuses = parts.iter().filter(|(kind, _)| *kind == REPLY_STATUS);
+            let extents = statuses.find_map(|(_, payload)| payload.strip_prefix(&id)).unwrap_or_default();
+
+            let asked_from = range.start;
+            for [length, value] in extents.as_chunks::<4>().0.as_chunks::<2>().0 {
+                let end = range.end.min(range.start + u64::from(u32::from_be_bytes(*length)));
+                if end > range.start {
+                    each(range.start..end, u32::from_be_bytes(*value));
+                }
+                range.start = end;
+            }
+            if range.start == asked_from {
+                return Err(invalid("block status"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends an option. Returns the content of the replies before the last one.
+    fn option(&mut self, option: u32, data: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        let head = [option.to_be_bytes(), (data.len() as u32).to_be_bytes()];
+        self.stream.write_all(&[OPTION_MAGIC, head.as_flattened(), data].concat())?;
+        let mut replies = Vec::new();
+        while replies.len() < REPLY_PARTS_MAX {
+            if (self.take()?, self.take()?) != (OPTION_REPLY_MAGIC.to_be_bytes(), option.to_be_bytes()) {
+                break;
+            }
+            match (u32::from_be_bytes(self.take()?), self.payload()?) {
+                (OPTION_REPLY_DONE, _) => return Ok(replies),
+                (OPTION_REPLY_ERROR_FROM.., text) => {
+                    let text = String::from_utf8_lossy(&text);
+                    return Err(io::Error::other(format!("QEMU refuses to export the disk: {text}")));
+                }
+                (_, reply) => replies.push(reply),
+            }
+        }
+        Err(invalid("reply to an option"))
+    }
+
+    /// Sends a request. Returns the kind and content of each part of the reply.
+    fn request(&mut self, kind: u16, flags: u16, range: Range<u64>, data: &[u8]) -> io::Result<Vec<(u16, Vec<u8>)>> {
+        let length = u32::try_from(range.end - range.start).map_err(io::Error::other)?;
+        let (magic, cookie) = (REQUEST_MAGIC.to_be_bytes(), [0; 8]);
+        let (flags, kind, start) = (flags.to_be_bytes(), kind.to_be_bytes(), range.start.to_be_bytes());
+        self.stream.write_all(&[&magic[..], &flags, &kind, &cookie, &start, &length.to_be_bytes()].concat())?;
+        self.stream.write_all(data)?;
+
+        let mut parts = Vec::new();
+        while parts.len() < REPLY_PARTS_MAX {
+            let (magic, word, _cookie) = (u32::from_be_bytes(self.take()?), self.take::<4>()?, self.take::<8>()?);
+            match magic {
+                SIMPLE_REPLY_MAGIC if word == [0; 4] => return Ok(parts),
+                SIMPLE_REPLY_MAGIC => return Err(error_of(&word)),
+                STRUCTURED_REPLY_MAGIC => {}
+                _ => break,
+            }
+
+            let (flags, kind) = (u16::from_be_bytes([word[0], word[1]]), u16::from_be_bytes([word[2], word[3]]));
+            let payload = self.payload()?;
+            if kind >= REPLY_ERROR_FROM {
+                return Err(error_of(&payload));
+            }
+            parts.push((kind, payload));
+            if flags & REPLY_IS_LAST != 0 {
+                return Ok(parts);
+            }
+        }
+        Err(invalid("reply"))
+    }
+
+    /// Reads a length, and that many bytes.
+    fn payload(&mut self) -> io::Result<Vec<u8>> {
+        let length = u32::from_be_bytes(self.take()?) as usize;
+        if length > REPLY_BYTES_MAX {
+            return Err(invalid("length"));
+        }
+        let mut payload = vec![0; length];
+        self.stream.read_exact(&mut payload).map_err(ended)?;
+        Ok(payload)
+    }
+
+    fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.stream.read_exact(&mut bytes).map_err(ended)?;
+        Ok(bytes)
+    }
+}
+
+fn invalid(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("QEMU's export of the disk has sent an invalid {what}"))
+}
+
+fn ended(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "QEMU has ended"),
+        io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "QEMU does not answer"),
+        _ => error,
+    }
+}
+
+/// Decodes an error. NBD uses the numbers of Linux.
+fn error_of(payload: &[u8]) -> io::Error {
+    payload
+        .first_chunk()
+        .map_or_else(|| invalid("error"), |code| io::Error::from_raw_os_error(i32::from_be_bytes(*code)))
+}

@@ -1,0 +1,162 @@
+//! Exports block nodes of a QEMU, and reads or writes the content of a disk.
+
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use super::{Pieces, Sink, Source};
+use crate::folder::{Folder, POINT_SOCKET};
+use crate::nbd::{Context, Export, READS_AS_ZEROS};
+use crate::point::{CHUNK_BYTES, Piece, Tracking, is_zeros};
+use crate::qmp::Session;
+use crate::qmp::commands::{BlockExportAdd, Getfd, NbdServerStart, ServerAddress};
+use crate::spec::DISK_BYTES_MAX;
+
+/// Chunks whose status is queried at once.
+const WINDOW_CHUNKS: u64 = 256;
+/// Time between two flushes. A killed QEMU loses what it has not flushed, which a first copy would have to send again.
+const FLUSH_EVERY: Duration = Duration::from_secs(1);
+
+/// Starts QEMU's server.
+pub(super) fn start_server(monitor: &mut Session, folder: &Folder) -> io::Result<()> {
+    // QEMU holds the socket afterwards. With this copy, a connection would wait for a QEMU that has ended.
+    let listener = folder.listen(POINT_SOCKET)?;
+    monitor.execute_with_fd(&Getfd { fdname: POINT_SOCKET }, listener.as_fd())?;
+    monitor.execute(&NbdServerStart { addr: ServerAddress::Fd { str: POINT_SOCKET } }).map(drop)
+}
+
+pub(super) fn id_of(node: &str) -> String {
+    format!("export-{node}")
+}
+
+/// Exports a node with a bitmap of its disk, and connects to it.
+pub(super) fn connect(
+    monitor: &mut Session,
+    folder: &Folder,
+    node: &str,
+    bitmap: Option<&str>,
+    writable: bool,
+) -> io::Result<Export> {
+    let (id, node_name, bitmaps) = (id_of(node), node.to_owned(), bitmap.into_iter().map(str::to_owned).collect());
+    monitor.execute(&BlockExportAdd { protocol: "nbd", id, node_name, writable, allocation_depth: true, bitmaps })?;
+    Export::open(folder.connect(POINT_SOCKET)?, node, bitmap)
+}
+
+/// Returns the bytes of a chunk in a disk of this size.
+fn range_of(chunk: u64, disk_bytes: u64) -> Range<u64> {
+    let start = chunk.saturating_mul(CHUNK_BYTES);
+    start..start.saturating_add(CHUNK_BYTES).min(disk_bytes)
+}
+
+/// Passes on a disk with the content that its bitmap marks. Without a bitmap, these are the chunks of which the first
+/// `own_layers` images of its chain have a part.
+pub(super) fn read_disk(
+    export: &mut Export,
+    source: &Source,
+    own_layers: u32,
+    tracking: Option<&Tracking>,
+    sink: Sink<'_>,
+) -> io::Result<()> {
+    let (bytes, is_incremental) = (export.bytes, export.has_bitmap());
+    if bytes > DISK_BYTES_MAX {
+        return Err(io::Error::other(format!("QEMU reports a disk of {bytes} bytes")));
+    }
+    let extra = tracking.and_then(|tracking| tracking.extra_chunks.get(&source.volume));
+    let wanted = |export: &mut Export, window: &Range<u64>| match is_incremental {
+        true => marked_ranges(export, window),
+        false => {
+            let is_own = matching(export, Context::Depth, window, |depth| (1..=own_layers).contains(&depth))?;
+            let chunks = window
+                .clone()
+                .zip(is_own)
+                .filter(|(chunk, is_own)| *is_own || extra.is_some_and(|it| it.contains(chunk)));
+            Ok(chunks.map(|(chunk, _)| range_of(chunk, bytes)).collect())
+        }
+    };
+
+    // The ranges are found twice, so that only those of one window are in memory.
+    let (all, mut windows, mut wanted_bytes) = (bytes.div_ceil(CHUNK_BYTES), Vec::new(), 0);
+    for window in (0..all).step_by(WINDOW_CHUNKS as usize).map(|first| first..all.min(first + WINDOW_CHUNKS)) {
+        let ranges = wanted(export, &window)?;
+        wanted_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+        windows.extend((!ranges.is_empty()).then_some(window));
+    }
+    let (volume, chunks) = (source.volume.clone(), wanted_bytes.div_ceil(CHUNK_BYTES));
+    sink(Piece::Disk { volume, bytes, chunks, is_incremental })?;
+
+    for window in windows {
+        let has_data = matching(export, Context::Allocation, &window, |flags| flags & READS_AS_ZEROS == 0)?;
+        for range in wanted(export, &window)? {
+            let chunk = range.start / CHUNK_BYTES;
+            sink(if range != range_of(chunk, bytes) {
+                Piece::Part(range.start, export.read(range)?)
+            } else {
+                let content = if has_data[(chunk - window.start) as usize] { export.read(range)? } else { Vec::new() };
+                if is_zeros(&content) { Piece::Zeros(chunk) } else { Piece::Data(chunk, content) }
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the bytes in some chunks that the export's bitmap marks. No range has parts of two chunks.
+fn marked_ranges(export: &mut Export, chunks: &Range<u64>) -> io::Result<Vec<Range<u64>>> {
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    let bytes = chunks.start * CHUNK_BYTES..export.bytes.min(chunks.end * CHUNK_BYTES);
+    export.status(Context::Dirty, bytes, |mut range, is_marked| {
+        while is_marked == 1 && !range.is_empty() {
+            let end = range.end.min((range.start + 1).next_multiple_of(CHUNK_BYTES));
+            match ranges.last_mut() {
+                Some(last) if last.end == range.start && !last.end.is_multiple_of(CHUNK_BYTES) => last.end = end,
+                _ => ranges.push(range.start..end),
+            }
+            range.start = end;
+        }
+    })?;
+    Ok(ranges)
+}
+
+/// Writes pieces of content, and flushes them. Returns the first piece of another kind.
+pub(super) fn write_content(export: &mut Export, pieces: Pieces<'_>) -> io::Result<Option<Piece>> {
+    let outside = || io::Error::new(io::ErrorKind::InvalidData, "a piece is outside its disk");
+    let bytes = export.bytes;
+    let range = |chunk| Some(range_of(chunk, bytes)).filter(|range| !range.is_empty()).ok_or_else(outside);
+    let mut flushed_at = Instant::now();
+    loop {
+        if flushed_at.elapsed() >= FLUSH_EVERY {
+            export.flush()?;
+            flushed_at = Instant::now();
+        }
+        match pieces.next().transpose()? {
+            Some(Piece::Data(chunk, content)) => export.write(range(chunk)?.start, &content)?,
+            Some(Piece::Zeros(chunk)) => export.write_zeros(range(chunk)?)?,
+            Some(Piece::Part(start, content)) if start < bytes => export.write(start, &content)?,
+            Some(Piece::Part(..)) => return Err(outside()),
+            other => return export.flush().map(|()| other),
+        }
+    }
+}
+
+/// Returns for each chunk whether a part of it has a value that `matches`.
+///
+/// QEMU looks at the scratch file first and at the disk next, so one query can show a write that the guest made in
+/// between. The old content is in the scratch file from then on, and a second query shows that.
+fn matching(
+    export: &mut Export,
+    context: Context,
+    chunks: &Range<u64>,
+    matches: impl Fn(u32) -> bool,
+) -> io::Result<Vec<bool>> {
+    let mut found = vec![false; (chunks.end - chunks.start) as usize];
+    let bytes = chunks.start * CHUNK_BYTES..export.bytes.min(chunks.end * CHUNK_BYTES);
+    for _ in 0..2 {
+        export.status(context, bytes.clone(), |range, value| {
+            if matches(value) {
+                let (first, end) = (range.start / CHUNK_BYTES, range.end.div_ceil(CHUNK_BYTES));
+                found[(first - chunks.start) as usize..(end - chunks.start) as usize].fill(true);
+            }
+        })?;
+    }
+    Ok(found)
+}

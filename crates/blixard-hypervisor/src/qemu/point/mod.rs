@@ -1,0 +1,194 @@
+//! Reads points of VMs, and restores them. QEMU does all access to the disks, and exports them by NBD.
+//!
+//! ```text
+//! running.rs   the guest's QEMU keeps the old content of what the guest overwrites in scratch files
+//! stopped.rs   a QEMU without a machine and without privileges opens a disk
+//! bitmaps.rs   either records what is written after a point
+//! export.rs    connects to either, and finds the content that differs from the image or from an earlier point
+//! replace.rs   gives a stopped VM other disks: those of a point, or its replicas
+//! ```
+
+pub(super) mod bitmaps;
+mod export;
+mod replace;
+pub(super) mod running;
+pub(super) mod stopped;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+use std::time::{Duration, Instant};
+
+use super::QemuDriver;
+use super::machine::Machine;
+use crate::driver::GuestError;
+use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE};
+use crate::launch::{Launch, Volume};
+use crate::point::{CHUNK_BYTES, GuestActivity, Piece, Place, StoredDisk, Tracking};
+use crate::qmp::block::POINT_SLOTS;
+use crate::spec::BaseDisk;
+
+/// Time for which the point of a replica waits for other work on a VM, which may take hours, and the interval at which
+/// it checks. Its caller can be interrupted only between two calls.
+const REPLICA_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_POLL: Duration = Duration::from_millis(10);
+
+/// Receiver of the pieces of a point.
+pub(super) type Sink<'a> = &'a mut dyn FnMut(Piece) -> io::Result<()>;
+pub(super) type Pieces<'a> = &'a mut dyn Iterator<Item = io::Result<Piece>>;
+
+/// Disk of a point in a QEMU.
+struct Source {
+    volume: Option<String>,
+    node: String,
+    bytes: u64,
+    /// Bitmap with the changes since the receiver's point, if there is one.
+    changes: Option<String>,
+}
+
+/// Points of running guests that are being read, each by its VM and its number there.
+#[derive(Default)]
+pub(super) struct Slots(Mutex<BTreeSet<(String, usize)>>);
+
+impl Slots {
+    fn taken(&self) -> MutexGuard<'_, BTreeSet<(String, usize)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_idle(&self, vm: &str) -> bool {
+        !self.taken().iter().any(|(of, _)| of == vm)
+    }
+
+    fn take(&self, vm: &str) -> io::Result<usize> {
+        let free = (0..POINT_SLOTS).find(|slot| self.taken().insert((vm.to_owned(), *slot)));
+        free.ok_or_else(|| io::Error::other(format!("{POINT_SLOTS} points of the VM are being read")))
+    }
+}
+
+fn lock<'a>(lock: &'a Mutex<()>, tracking: Option<&Tracking>) -> io::Result<MutexGuard<'a, ()>> {
+    if !tracking.is_some_and(|tracking| tracking.is_replica) {
+        return Ok(lock.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+    let deadline = Instant::now() + REPLICA_LOCK_TIMEOUT;
+    loop {
+        match lock.try_lock() {
+            Ok(locked) => return Ok(locked),
+            Err(TryLockError::Poisoned(poisoned)) => return Ok(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_POLL),
+            Err(TryLockError::WouldBlock) => return Err(io::Error::other("other work has the disk")),
+        }
+    }
+}
+
+impl QemuDriver {
+    pub(super) fn read_any_point(
+        &self,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<GuestActivity, GuestError> {
+        let vm_lock = self.root.vm_lock(&launch.vm);
+        let locked = lock(&vm_lock, tracking)?;
+        let folder = self.root.folder(&launch.vm).ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
+        if !launch.disks.is_empty() && !folder.path().join(DISK_FILE).exists() {
+            return Err(io::Error::other("the VM's disk is missing").into());
+        }
+        if !folder.exists() || folder.lock()?.is_some() {
+            return Ok(self.read_stopped(&folder, launch, tracking, sink).map(|()| GuestActivity::Stopped)?);
+        }
+
+        let folder = self.running(&launch.vm)?;
+        let plugged = Machine::read(&folder)?.map(|machine| machine.volumes).unwrap_or_default();
+        let plugged: Vec<_> =
+            plugged.into_iter().filter(|it| launch.volumes.iter().any(|own| own.id == it.id)).collect();
+        if self.point_slots.is_idle(&launch.vm) {
+            running::end_all(&folder)?;
+        }
+        let slot = self.point_slots.take(&launch.vm)?;
+        let taken = running::take(&folder, slot, !launch.disks.is_empty(), &plugged, tracking);
+        // An order to stop the guest must not wait for the point.
+        drop(locked);
+
+        let read = taken.and_then(|point| point.read(&folder, tracking, sink));
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.point_slots.taken().remove(&(launch.vm.clone(), slot));
+        let ended =
+            if self.point_slots.is_idle(&launch.vm) { running::end_all(&folder) } else { running::end(&folder, slot) };
+        // The point is valid even if its guest has ended since.
+        let activity =
+            read.and_then(|activity| if folder.lock()?.is_some() { Ok(activity) } else { ended.map(|()| activity) })?;
+
+        // The guest could not write to a volume that it does not have. It must not have got one meanwhile.
+        let has_got = Machine::read(&folder)?.map(|machine| machine.volumes).unwrap_or_default();
+        for volume in launch.volumes.iter().filter(|volume| plugged.iter().all(|it| it.id != volume.id)) {
+            if has_got.iter().any(|it| it.id == volume.id) {
+                return Err(io::Error::other(format!("volume {} was attached meanwhile", volume.serial)).into());
+            }
+            self.read_stored_disk(&stored(volume), tracking, sink)?;
+        }
+        Ok(activity)
+    }
+
+    fn read_stopped(
+        &self,
+        folder: &Folder,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> io::Result<()> {
+        if let Some(disk) = launch.disks.first() {
+            variables_in_file(folder)?.map(&mut *sink).transpose()?;
+            stopped::read(self, folder, None, (base_of(launch)?, disk.bytes.unwrap_or(0)), tracking, sink)?;
+        }
+        launch.volumes.iter().try_for_each(|volume| self.read_stored_disk(&stored(volume), tracking, sink))
+    }
+
+    pub(super) fn read_stored_disk(
+        &self,
+        disk: &StoredDisk,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> io::Result<()> {
+        let (folder, disk_lock) =
+            (self.root.stored(disk.place, &disk.id)?, self.root.vm_lock(&format!("disk {}", disk.id)));
+        let _locked = lock(&disk_lock, tracking)?;
+        stopped::read(self, &folder, disk.volume.clone(), (disk.base.as_ref(), disk.bytes), tracking, sink)
+    }
+
+    pub(super) fn end_earlier_points(&self, vm: &str) -> Result<(), GuestError> {
+        let vm_lock = self.root.vm_lock(vm);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let folder = self.running(vm).ok().filter(|_| self.point_slots.is_idle(vm));
+        folder.map_or(Ok(()), |folder| running::end_all(&folder))
+    }
+}
+
+fn stored(volume: &Volume) -> StoredDisk {
+    StoredDisk::new(Place::Volumes, volume.id.clone(), Some(volume.serial.clone()), volume.bytes)
+}
+
+fn base_of(launch: &Launch) -> io::Result<Option<&BaseDisk>> {
+    if launch.lazy_image().is_some() {
+        return Err(io::Error::other("the VM's image is not complete on this host"));
+    }
+    Ok(launch.disks.first().and_then(|disk| disk.base.as_ref()))
+}
+
+/// Reads UEFI variables that no guest uses.
+fn variables_in_file(folder: &Folder) -> io::Result<Option<Piece>> {
+    let file = match File::open(folder.path().join(VARIABLES_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let mut content = Vec::new();
+    file.take(CHUNK_BYTES + 1).read_to_end(&mut content)?;
+    variables_piece(content).map(Some)
+}
+
+fn variables_piece(content: Vec<u8>) -> io::Result<Piece> {
+    if content.len() as u64 > CHUNK_BYTES {
+        return Err(io::Error::other(format!("the UEFI variables have more than {CHUNK_BYTES} bytes")));
+    }
+    Ok(Piece::Variables(content))
+}

@@ -1,0 +1,154 @@
+//! Writes disks that no guest uses: the restore of a point, the content of a replica, and its promotion.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::PoisonError;
+
+use super::super::QemuDriver;
+use super::stopped::{OpenDisk, create_if_missing, grow_to};
+use super::{Pieces, base_of, export};
+use crate::disk::overlay;
+use crate::exit::ExitRecord;
+use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE, now_ms, replace_file};
+use crate::launch::Launch;
+use crate::observed::ExitReason;
+use crate::point::{Piece, Place, StoredDisk};
+
+/// File in which a restore builds a new disk.
+const RESTORED_FILE: &str = "restored.qcow2";
+
+fn misplaced() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the pieces do not describe a disk")
+}
+
+impl QemuDriver {
+    pub(in crate::qemu) fn restore_stopped(&self, launch: &Launch, pieces: Pieces<'_>) -> io::Result<()> {
+        let vm_lock = self.root.vm_lock(&launch.vm);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let folder = self.root.folder(&launch.vm).ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
+        folder.create()?;
+        if folder.lock()?.is_none() {
+            return Err(io::Error::other("its guest still runs"));
+        }
+        record_as_stopped(&folder, launch)?;
+
+        let (mut built, variables_file) = (Vec::new(), folder.path().join(VARIABLES_FILE));
+        let replaced = self.build_disks(&folder, launch, pieces, &mut built).and_then(|variables| {
+            match variables {
+                Some(variables) => replace_file(&variables_file, &variables)?,
+                None if variables_file.exists() => fs::remove_file(&variables_file)?,
+                None => {}
+            }
+            built
+                .iter()
+                .try_for_each(|folder| rename(&folder.path().join(RESTORED_FILE), &folder.path().join(DISK_FILE)))?;
+            folder.mark_disk()
+        });
+        if replaced.is_err() {
+            // The next restore replaces a file that remains.
+            built.iter().for_each(|folder| drop(fs::remove_file(folder.path().join(RESTORED_FILE))));
+        }
+        replaced
+    }
+
+    /// Writes each disk of a point to [`RESTORED_FILE`] in its folder, which it adds to `built`. Returns the point's UEFI
+    /// variables.
+    fn build_disks(
+        &self,
+        own: &Folder,
+        launch: &Launch,
+        pieces: Pieces<'_>,
+        built: &mut Vec<Folder>,
+    ) -> io::Result<Option<Vec<u8>>> {
+        let (variables, mut next) = match pieces.next().transpose()? {
+            Some(Piece::Variables(content)) => (Some(content), pieces.next().transpose()?),
+            other => (None, other),
+        };
+
+        while let Some(piece) = next {
+            let Piece::Disk { volume, bytes, is_incremental: false, .. } = piece else { return Err(misplaced()) };
+            let (folder, base, size) = match (&volume, built.is_empty()) {
+                (None, true) => {
+                    (own.clone(), base_of(launch)?, launch.disks.first().map(|it| it.bytes.unwrap_or(bytes)))
+                }
+                (Some(serial), false) => match launch.volumes.iter().find(|volume| volume.serial == *serial) {
+                    Some(volume) => (self.root.stored(Place::Volumes, &volume.id)?, None, Some(volume.bytes)),
+                    None => (own.clone(), None, None),
+                },
+                _ => return Err(misplaced()),
+            };
+            let Some(size) = size.filter(|size| *size >= bytes) else {
+                let (what, mib) =
+                    (volume.map_or("disk".to_owned(), |it| format!("volume {it}")), bytes.div_ceil(1 << 20));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidInput,
+                    format!("the VM needs a {what} of at least {mib} MiB"),
+                ));
+            };
+
+            folder.create()?;
+            built.push(folder.clone());
+            overlay::create(&folder.path().join(RESTORED_FILE), size, base)?;
+            let mut disk = OpenDisk::start(self, &folder, RESTORED_FILE, base)?;
+            next = export::write_content(&mut disk.export(None, true)?, pieces)?;
+        }
+        if built.is_empty() { Err(misplaced()) } else { Ok(variables) }
+    }
+
+    pub(in crate::qemu) fn write_stored_disk(&self, disk: &StoredDisk, content: Pieces<'_>) -> io::Result<()> {
+        let folder = self.root.stored(disk.place, &disk.id)?;
+        create_if_missing(&folder, disk.bytes, disk.base.as_ref())?;
+        if grow_to(&folder, disk.bytes)? > disk.bytes {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the replica is larger than its disk"));
+        }
+        let mut open = OpenDisk::start(self, &folder, DISK_FILE, disk.base.as_ref())?;
+        export::write_content(&mut open.export(None, true)?, content)?.map_or(Ok(()), |_| Err(misplaced()))
+    }
+
+    pub(in crate::qemu) fn promote_replica(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
+        let vm_lock = self.root.vm_lock(id);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (replica, mut target) = (self.root.stored(Place::Replicas, id)?, self.root.stored(Place::Volumes, id)?);
+        grow_to(&replica, 0)?;
+
+        if let Some(launch) = vm {
+            target = Folder::new(self.root.path().join(id));
+            if target.exists() && target.lock()?.is_none() {
+                return Err(io::Error::other("the guest of an earlier placement still runs"));
+            }
+            write_as_stopped(&replica, launch)?;
+            replica.mark_disk()?;
+        }
+        if target.exists() {
+            rename(target.path(), &Place::SetAside.folder(self.root.path()).join(format!("{id}-{}", now_ms())))?;
+        }
+        rename(replica.path(), target.path())
+    }
+}
+
+/// Renames durably, and creates the folder that gets the new name.
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    let parents = [to.parent(), from.parent(), to.parent().and_then(Path::parent)];
+    parents[0].map_or(Ok(()), |parent| Folder::new(parent.to_owned()).create())?;
+    fs::rename(from, to)?;
+    parents.into_iter().flatten().try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+/// Writes the records of a VM that has none, because a disk without them counts as damaged.
+fn record_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
+    match folder.launch() {
+        Ok(Some(last)) if last.epoch == launch.epoch && last.run <= launch.run => Ok(()),
+        Ok(Some(_)) => {
+            let reason = "its node has files of the VM from another placement, which may be newer: move the VM's folder \
+                          out of vms/ in the node's data directory";
+            Err(io::Error::other(reason))
+        }
+        Ok(None) | Err(_) => write_as_stopped(folder, launch),
+    }
+}
+
+fn write_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
+    folder.write_exit(&ExitRecord::new(launch.epoch, launch.run, ExitReason::Stopped, now_ms(), 0))?;
+    folder.write_launch(launch)
+}

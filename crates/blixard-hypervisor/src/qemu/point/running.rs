@@ -1,0 +1,232 @@
+//! Reads a point of a running guest.
+//!
+//! From the instant of the point on, a job for each disk copies each range to a scratch file before the guest overwrites
+//! it. The scratch file on top of the disk therefore shows the point. The guest waits only for its own host's disk.
+//! Several points can overlap. Each has a slot, from which the names of its parts follow.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use super::super::argv::VARIABLES_NODE;
+use super::super::drives::disk_node;
+use super::super::live::{agent, monitor};
+use super::super::machine::{Machine, PluggedVolume};
+use super::{Sink, Source, bitmaps, export, variables_in_file, variables_piece};
+use crate::disk::overlay;
+use crate::driver::GuestError;
+use crate::folder::{FROZEN_FILE, Folder, POINT_FILE, POINT_SOCKET};
+use crate::nbd::Export;
+use crate::point::{CHUNK_BYTES, GuestActivity, Tracking};
+use crate::qmp::Session;
+use crate::qmp::agent::{GuestFsfreezeFreeze, GuestFsfreezeThaw};
+use crate::qmp::block::{Backing, BlockNode, Cache, Discard, POINT_NODES, POINT_SLOTS, Storage, point_name};
+use crate::qmp::commands::{
+    Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NbdServerStop, QueryFdsets, QueryNamedBlockNodes,
+    RemoveFd, Transaction,
+};
+use crate::spec::DiskFormat;
+
+/// Name of a scratch file until it is open.
+const SCRATCH_FILE: &str = "scratch.qcow2";
+/// Descriptor set of the first scratch file.
+const FIRST_SET: usize = 1001;
+/// Interval at which the removal of a node is repeated while its export or device lets go of it.
+const DELETE_POLL: Duration = Duration::from_millis(5);
+
+/// A point that QEMU keeps.
+pub(super) struct TakenPoint {
+    slot: usize,
+    disks: Vec<(Source, Export)>,
+    variables: Option<Export>,
+    was_frozen: bool,
+}
+
+fn set_of(slot: usize, index: usize) -> u32 {
+    (FIRST_SET + slot * POINT_NODES + index) as u32
+}
+
+fn changes_of(slot: usize) -> String {
+    format!("changes{slot}")
+}
+
+/// Removes all parts of all points from QEMU, which frees the scratch files. Those that are being read then fail. The
+/// caller holds the VM's lock.
+pub(in crate::qemu) fn end_all(folder: &Folder) -> Result<(), GuestError> {
+    if !folder.path().join(POINT_FILE).exists() {
+        return Ok(());
+    }
+    // QEMU refuses this if it has no server.
+    let _ = monitor(folder)?.execute(&NbdServerStop {});
+    let _ = fs::remove_file(folder.path().join(POINT_SOCKET));
+    end_slots(folder, &Vec::from_iter(0..POINT_SLOTS))?;
+    // If the mark remains, the next point repeats these steps.
+    let _ = fs::remove_file(folder.path().join(POINT_FILE));
+    Ok(())
+}
+
+/// Removes the parts of one point. The caller holds the VM's lock.
+pub(super) fn end(folder: &Folder, slot: usize) -> Result<(), GuestError> {
+    end_slots(folder, &[slot])
+}
+
+fn end_slots(folder: &Folder, slots: &[usize]) -> Result<(), GuestError> {
+    let mut monitor = monitor(folder)?;
+    let sets = monitor.execute(&QueryFdsets {})?;
+    let parts = slots.iter().flat_map(|slot| (0..POINT_NODES).map(|index| (*slot, index)));
+    // Each part gets its set first, and loses it last.
+    for (slot, index) in parts.filter(|(slot, index)| sets.iter().any(|set| set.fdset_id == set_of(*slot, *index))) {
+        let name = point_name(slot, index);
+        // QEMU refuses to remove what does not exist. An export that stays keeps its node, which is an error.
+        let _ = monitor.execute(&BlockExportDel { id: export::id_of(&name), mode: "hard" });
+        monitor.end_job(&name)?;
+        delete_node(&mut monitor, &name)?;
+        let _ = monitor.execute(&RemoveFd { fdset_id: set_of(slot, index) });
+    }
+    Ok(bitmaps::remove(&mut monitor, |name| slots.iter().any(|slot| name == changes_of(*slot)))?)
+}
+
+/// Removes a block node, if it exists. Fails at the end of the session's time if its user keeps it.
+pub(in crate::qemu) fn delete_node(monitor: &mut Session, name: &str) -> io::Result<()> {
+    if !monitor.execute(&QueryNamedBlockNodes { flat: true })?.iter().any(|node| node.node_name == name) {
+        return Ok(());
+    }
+    loop {
+        match monitor.execute(&BlockdevDel { node_name: name.to_owned() }) {
+            Err(error) if error.kind() == io::ErrorKind::Other && !monitor.is_late() => std::thread::sleep(DELETE_POLL),
+            deleted => return deleted.map(drop),
+        }
+    }
+}
+
+/// Makes a point of the guest's own disk and of some volumes. The caller holds the VM's lock, and ends the slot.
+pub(super) fn take(
+    folder: &Folder,
+    slot: usize,
+    has_disk: bool,
+    volumes: &[PluggedVolume],
+    tracking: Option<&Tracking>,
+) -> Result<TakenPoint, GuestError> {
+    if folder.guard().map_err(io::Error::other)?.is_some_and(|guard| guard.lazy) {
+        return Err(io::Error::other("the guest still reads its image from other nodes").into());
+    }
+    let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
+    let size_of = |name: &str| nodes.iter().find(|node| node.node_name == name).map(|node| node.image.virtual_size);
+    let source = |(volume, node): (Option<String>, String)| {
+        let bytes = size_of(&node).ok_or(GuestError::NeedsRestart("the guest was started without one of its disks"))?;
+        Ok(Source { volume, node, bytes, changes: None })
+    };
+    let own = has_disk.then(|| (None, disk_node(0)));
+    let all = own.into_iter().chain(volumes.iter().map(|volume| (Some(volume.serial.clone()), volume.node())));
+    let mut sources = all.map(source).collect::<Result<Vec<_>, GuestError>>()?;
+
+    File::create(folder.path().join(POINT_FILE))?;
+    let mut actions = bitmaps::plan(&mut monitor(folder)?, &mut sources, tracking, &changes_of(slot))?;
+    let variables = size_of(VARIABLES_NODE).filter(|_| has_disk).map(|bytes| (VARIABLES_NODE, bytes));
+    for (index, (device, bytes)) in sources.iter().map(|it| (&it.node[..], it.bytes)).chain(variables).enumerate() {
+        let (name, fdset_id, file) = (point_name(slot, index), set_of(slot, index), scratch_file(folder, bytes)?);
+        let mut monitor = monitor(folder)?;
+        monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
+        monitor.execute(&BlockdevAdd { node: scratch_node(&name, fdset_id, device) })?;
+        actions.push(Action::BlockdevBackup {
+            job_id: name.clone(),
+            device: device.to_owned(),
+            target: name,
+            sync: "none",
+        });
+    }
+
+    let freeze = if tracking.is_some_and(|tracking| tracking.is_replica) { None } else { Freeze::begin(folder) };
+    let taken = monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
+    let was_frozen = freeze.is_some_and(|freeze| freeze.end(folder));
+    taken?;
+
+    let mut monitor = monitor(folder)?;
+    if !folder.path().join(POINT_SOCKET).exists() {
+        export::start_server(&mut monitor, folder)?;
+    }
+    let mut connect =
+        |index, changes: Option<&str>| export::connect(&mut monitor, folder, &point_name(slot, index), changes, false);
+    let variables = variables.map(|_| connect(sources.len(), None)).transpose()?;
+    let disks = sources
+        .into_iter()
+        .enumerate()
+        .map(|(index, it)| connect(index, it.changes.as_deref()).map(|export| (it, export)));
+    Ok(TakenPoint { slot, disks: disks.collect::<io::Result<_>>()?, variables, was_frozen })
+}
+
+impl TakenPoint {
+    pub(super) fn read(
+        mut self,
+        folder: &Folder,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<GuestActivity, GuestError> {
+        let variables = match &mut self.variables {
+            Some(variables) => Some(variables_piece(variables.read(0..variables.bytes.min(CHUNK_BYTES + 1))?)?),
+            None if self.disks.iter().any(|(source, _)| source.volume.is_none()) => variables_in_file(folder)?,
+            None => None,
+        };
+        variables.map(&mut *sink).transpose()?;
+        for (source, export) in &mut self.disks {
+            export::read_disk(export, source, 2, tracking, sink)?;
+        }
+
+        // Without its job, a scratch node shows newer content, and reports no error.
+        let mut monitor = monitor(folder)?;
+        for index in 0..self.disks.len() + usize::from(self.variables.is_some()) {
+            if monitor.job_status(&point_name(self.slot, index))?.as_deref() != Some("running") {
+                let reason =
+                    "QEMU has stopped keeping the old content of the disk, as it does when the host's disk is full";
+                return Err(io::Error::other(reason).into());
+            }
+        }
+        Ok(if self.was_frozen { GuestActivity::Frozen } else { GuestActivity::Running })
+    }
+}
+
+/// Creates an empty image without a name, so that its space is freed when QEMU closes it.
+fn scratch_file(folder: &Folder, bytes: u64) -> io::Result<File> {
+    let path = folder.path().join(SCRATCH_FILE);
+    overlay::create(&path, bytes, None)?;
+    let file = OpenOptions::new().read(true).write(true).open(&path);
+    fs::remove_file(&path).and(file)
+}
+
+fn scratch_node(name: &str, fdset_id: u32, source: &str) -> BlockNode {
+    BlockNode {
+        discard: Some(Discard::Unmap),
+        cache: Some(Cache { no_flush: true }),
+        backing: Some(Backing::Named(source.to_owned())),
+        ..BlockNode::new(DiskFormat::Qcow2, Storage::file(format!("/dev/fdset/{fdset_id}")), false).named(name)
+    }
+}
+
+/// File systems that the guest's agent was asked to freeze. The guard thaws them if this process does not.
+struct Freeze {
+    agent: Session,
+    is_confirmed: bool,
+}
+
+impl Freeze {
+    /// Returns none if the guest has no agent that answers.
+    fn begin(folder: &Folder) -> Option<Self> {
+        // The guards of releases without machine records do not thaw.
+        Machine::read(folder).ok()??;
+        let mut agent = agent(folder).ok()??;
+        File::create(folder.path().join(FROZEN_FILE)).ok()?;
+        let is_confirmed = agent.execute(&GuestFsfreezeFreeze {}).is_ok();
+        Some(Self { agent, is_confirmed })
+    }
+
+    /// Thaws the file systems. Returns true if they were frozen until now.
+    fn end(mut self, folder: &Folder) -> bool {
+        let thawed = self.agent.execute(&GuestFsfreezeThaw {});
+        if thawed.is_ok() {
+            // If the mark remains, the guard thaws again, which changes nothing.
+            let _ = fs::remove_file(folder.path().join(FROZEN_FILE));
+        }
+        self.is_confirmed && thawed.is_ok_and(|count| count > 0)
+    }
+}

@@ -1,0 +1,129 @@
+//! Opens a disk that no guest uses in a QEMU without a machine. A guest that has broken into its hypervisor can have
+//! written any metadata, so this QEMU has no privileges either, and gets its files as descriptors.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use super::super::QemuDriver;
+use super::super::argv::SANDBOX;
+use super::super::drives::{Drives, disk_node};
+use super::{Sink, Source, bitmaps, export};
+use crate::disk::overlay;
+use crate::disk::qcow2::Header;
+use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, Folder, POINT_SOCKET};
+use crate::nbd::Export;
+use crate::point::Tracking;
+use crate::process::Converter;
+use crate::qmp::Session;
+use crate::qmp::commands::{AddFd, BlockdevAdd, Quit, Transaction};
+use crate::spec::BaseDisk;
+
+/// Time limit for QEMU to start and to open the disk, which includes a check after a crash.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time limit for QEMU to store its bitmaps and to end, and the interval at which that is checked.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
+const CLOSE_POLL: Duration = Duration::from_millis(2);
+
+/// Disk with the QEMU that serves it.
+pub(super) struct OpenDisk {
+    folder: Folder,
+    monitor: Session,
+    qemu: Converter,
+}
+
+impl OpenDisk {
+    /// Opens a qcow2 file in a folder, on top of its base.
+    pub(super) fn start(driver: &QemuDriver, folder: &Folder, file: &str, base: Option<&BaseDisk>) -> io::Result<Self> {
+        let program = driver.program().ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
+        let (ours, theirs) = UnixStream::pair()?;
+        let arguments = [
+            ["-machine", "none"],
+            ["-nodefaults", "-no-user-config"],
+            ["-display", "none"],
+            ["-sandbox", SANDBOX],
+            ["-chardev", "socket,id=monitor0,fd=0"],
+            ["-mon", "chardev=monitor0,mode=control"],
+        ];
+        let (input, output) = (File::from(OwnedFd::from(theirs)), OpenOptions::new().write(true).open("/dev/null")?);
+        let qemu = Converter::start(&program.to_string_lossy(), arguments.as_flattened(), input, output.into())?;
+
+        let mut monitor = Session::monitor(ours, OPEN_TIMEOUT)?;
+        let mut drives = Drives::default();
+        let nodes = drives.disk(&disk_node(0), base, false);
+        for (fdset_id, inherited) in (FIRST_FILE_FD as u32..).zip(&drives.files) {
+            let is_own = inherited.handing == FileAccess::ReadWrite;
+            let path = if is_own { folder.path().join(file) } else { inherited.path.clone() };
+            let opened = OpenOptions::new().read(true).write(is_own).open(&path);
+            let opened = opened.map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
+            monitor.execute_with_fd(&AddFd { fdset_id }, opened.as_fd())?;
+        }
+        for node in nodes {
+            monitor.execute(&BlockdevAdd { node })?;
+        }
+
+        Ok(Self { folder: folder.clone(), monitor, qemu })
+    }
+
+    pub(super) fn export(&mut self, bitmap: Option<&str>, is_writable: bool) -> io::Result<Export> {
+        export::start_server(&mut self.monitor, &self.folder)?;
+        let export = export::connect(&mut self.monitor, &self.folder, &disk_node(0), bitmap, is_writable);
+        std::fs::remove_file(self.folder.path().join(POINT_SOCKET)).and(export)
+    }
+}
+
+/// Reads a point of the disk in a folder, which has this base, and grows to this size first.
+pub(super) fn read(
+    driver: &QemuDriver,
+    folder: &Folder,
+    volume: Option<String>,
+    (base, bytes): (Option<&BaseDisk>, u64),
+    tracking: Option<&Tracking>,
+    sink: Sink<'_>,
+) -> io::Result<()> {
+    let mut sources = [Source { volume, node: disk_node(0), bytes: grow_to(folder, bytes)?, changes: None }];
+    let mut disk = OpenDisk::start(driver, folder, DISK_FILE, base)?;
+    let actions = bitmaps::plan(&mut disk.monitor, &mut sources, tracking, "changes")?;
+    disk.monitor.execute(&Transaction { actions })?;
+
+    let [source] = &sources;
+    export::read_disk(&mut disk.export(source.changes.as_deref(), false)?, source, 1, tracking, sink)
+}
+
+/// Creates a folder with an empty disk, unless it has one.
+pub(in crate::qemu) fn create_if_missing(folder: &Folder, bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
+    let path = folder.path().join(DISK_FILE);
+    if path.try_exists()? {
+        return Ok(());
+    }
+    folder.create()?;
+    overlay::create(&path, bytes, base)?;
+    // A power loss must not take the names of the new folders away.
+    folder.path().ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+/// Grows the disk in a folder if it is smaller. Returns its size.
+pub(in crate::qemu) fn grow_to(folder: &Folder, bytes: u64) -> io::Result<u64> {
+    let path = folder.path().join(DISK_FILE);
+    let mut file =
+        File::open(&path).map_err(|error| io::Error::new(error.kind(), format!("open {}: {error}", path.display())))?;
+    let size = Header::read(&mut file).map_err(io::Error::other)?.virtual_bytes;
+    if size < bytes {
+        overlay::grow(&path, bytes)?;
+    }
+    Ok(size.max(bytes))
+}
+
+impl Drop for OpenDisk {
+    /// Lets QEMU store its bitmaps. If it is killed, they count as lost, and the next point has all chunks.
+    fn drop(&mut self) {
+        // The deadline of the session may have passed, but the command is sent before that is noticed.
+        let _ = self.monitor.execute(&Quit {});
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.qemu.is_running().unwrap_or(false) && Instant::now() < deadline {
+            std::thread::sleep(CLOSE_POLL);
+        }
+    }
+}

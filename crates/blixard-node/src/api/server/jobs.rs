@@ -1,0 +1,72 @@
+//! Proposes the jobs that clients request for VMs.
+
+use blixard_api::{Fault, JobView};
+use blixard_core::{
+    Answer, Change, ConfigFile, DefineVm, Job, JobTask, PointId, PointVolume, Rejection, RestoreSource, State, Vm,
+    VmDefinition, VmId, VmName,
+};
+
+use super::request::{Freshness, RequestContext, new_id};
+use super::state::Server;
+use super::vm_lookup::{deleted, no_such};
+
+impl Server {
+    /// Queues the job that `task` chooses for the VM with this name.
+    pub(super) async fn add_job_by_name(
+        &self,
+        context: RequestContext,
+        name: &VmName,
+        task: impl FnOnce(&State, &Vm) -> Result<JobTask, Rejection>,
+    ) -> Result<JobView, Fault> {
+        self.read_barrier(Freshness::default()).await?;
+        let found = self.inner.raft.read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
+        let (id, task) = found.ok_or_else(|| no_such(name))?;
+        // The first try of a deletion has already removed the snapshot.
+        if let Some(answer) = self.earlier_answer(context) {
+            return answer.and_then(|_| self.job_view(PointId(new_id(context)?), id));
+        }
+        self.add_job(context, id, task?).await
+    }
+
+    pub(super) async fn add_job(&self, context: RequestContext, id: VmId, task: JobTask) -> Result<JobView, Fault> {
+        let job = PointId(new_id(context)?);
+        self.change(context, Change::AddJob { id, job: Job::new(job, task) }).await?;
+        self.job_view(job, id)
+    }
+
+    /// Returns the job of the first try, if this request has already created a VM.
+    pub(super) fn earlier_new_vm(&self, context: RequestContext) -> Result<Option<JobView>, Fault> {
+        let Some(Ok(Answer::Vm { id, .. })) = self.earlier_answer(context) else { return Ok(None) };
+        self.job_view(PointId(new_id(context)?), id).map(Some)
+    }
+
+    /// Creates a VM whose disk comes from a point. Without an id, it gets a new one.
+    pub(super) async fn create_vm_from(
+        &self,
+        context: RequestContext,
+        id: Option<VmId>,
+        (mut definition, files): (VmDefinition, Vec<ConfigFile>),
+        (source, volumes): (RestoreSource, Vec<PointVolume>),
+    ) -> Result<JobView, Fault> {
+        definition.volumes.clear();
+        // The files keep the values that the original has, so none is read from a document.
+        let known = definition.first_boot.clone();
+        let mut command: DefineVm = self.define_command(None, definition, &known).await?;
+        (command.id, command.files) = (id.unwrap_or(command.id), files);
+        // Apply gives the other rejections, and records them in the audit trail.
+        let _ = self.check_definition(&command)?;
+
+        let job = PointId(new_id(context)?);
+        match self.change(context, Change::DefineVmFrom { vm: Box::new(command), job, source, volumes }).await? {
+            Answer::Vm { id, .. } => self.job_view(job, id),
+            _ => Err(Fault::wrong_answer()),
+        }
+    }
+
+    fn job_view(&self, job: PointId, id: VmId) -> Result<JobView, Fault> {
+        self.inner
+            .raft
+            .read(|state| state.vms.get(&id).map(|vm| JobView::new(job, vm.name.clone(), id)))
+            .ok_or_else(deleted)
+    }
+}

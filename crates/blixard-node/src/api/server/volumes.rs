@@ -1,0 +1,115 @@
+//! Requests about volumes. The definition of a VM attaches and detaches them.
+
+use axum::extract::State;
+use blixard_api::{Fault, FaultKind, MountsView, PutVolume, VolumeView};
+use blixard_core::{Change, DiskId, VmId, VolumeDefinition, VolumeName};
+use blixard_runtime::clock;
+
+use super::body::Body;
+use super::forward::ById;
+use super::guests::fault;
+use super::request::{Freshness, Path, Query, RequestContext, new_id};
+use super::response::Json;
+use super::state::Server;
+use super::view::volume_view;
+
+pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<VolumeView>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let mut views: Vec<VolumeView> = server
+        .inner
+        .raft
+        .read(|state| state.storage.volumes.iter().map(|(id, it)| volume_view(state, (*id, it))).collect());
+    views.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Json(views))
+}
+
+pub(super) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<VolumeName>,
+) -> Result<Json<VolumeView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    find(&server, &name).map(Json)
+}
+
+pub(super) fn find(server: &Server, name: &VolumeName) -> Result<VolumeView, Fault> {
+    Ok(server.inner.raft.read(|state| state.volume_named(name).map(|volume| volume_view(state, volume)))?)
+}
+
+pub(super) async fn put(
+    State(server): State<Server>,
+    Path(name): Path<VolumeName>,
+    Body(context, request): Body<PutVolume>,
+) -> Result<Json<VolumeView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.and_then(|_| find(&server, &name)).map(Json);
+    }
+
+    let present = find(&server, &name);
+    let (id, mut definition) = match (&present, request.size) {
+        (Ok(view), _) if !request.only_new => (view.id, view.definition()),
+        (_, Some(size)) => {
+            let id = blake3::hash(&new_id(context)?).as_bytes().first_chunk().copied().unwrap_or_default();
+            (DiskId(id), VolumeDefinition::new(name.clone(), size))
+        }
+        (Err(unknown), None) if !request.only_new => return Err(unknown.clone()),
+        (_, None) => return Err(Fault::bad_request("a new volume needs a `size`")),
+    };
+    definition.size = request.size.unwrap_or(definition.size);
+    definition.replicas = request.replicas.unwrap_or(definition.replicas);
+
+    let change = Change::DefineVolume { id, definition: definition.clone() };
+    if request.dry_run || present.as_ref().is_ok_and(|view| view.id == id && view.definition() == definition) {
+        server.inner.raft.read(|state| state.check_level(&change).and(state.check_volume(id, &definition)))?;
+        let mut view = present.unwrap_or_else(|_| VolumeView::new(id, &definition, clock::now()));
+        (view.size_mib, view.replicas) = (definition.size.0, definition.replicas);
+        return Ok(Json(view));
+    }
+    server.change(context, change).await?;
+    find(&server, &name).map(Json)
+}
+
+pub(super) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VolumeName>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    match server.earlier_answer(context) {
+        Some(answer) => answer,
+        None => server.change(context, Change::DeleteVolume(find(&server, &name)?.id)).await,
+    }
+    .map(|_| Json(()))
+}
+
+#[derive(schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct VolumeQuery {
+    /// Name of the volume.
+    volume: VolumeName,
+}
+
+pub(super) async fn mounts(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+    Query(query): Query<VolumeQuery>,
+) -> Result<Json<MountsView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let (volume, mut view) = (find(&server, &query.volume)?.id, MountsView::default());
+    view.mounts = server.inner.agent.mounts(vm, volume).await.map_err(|error| fault(&server, vm, error))?;
+    Ok(Json(view))
+}
+
+pub(super) async fn unplug(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+    Query(query): Query<VolumeQuery>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let volume = find(&server, &query.volume)?.id;
+    let is_released =
+        server.inner.agent.release_volume(vm, volume, true).await.map_err(|error| fault(&server, vm, error))?;
+    if is_released || server.inner.raft.read(|state| state.volumes_of(vm).all(|(own, _)| own != volume)) {
+        return Ok(Json(()));
+    }
+    Err(Fault::new(FaultKind::Conflict, format!("the VM still lists volume {}, or is being started", query.volume)))
+}

@@ -1,0 +1,258 @@
+//! Files of the replicas on this node. All calls block, and the caller holds the locks of the disks.
+//!
+//! ```text
+//! vms/replicas/DISK/disk.qcow2       the content; for a VM's own disk also uefi-vars.fd and snapshots/
+//! vms/replicas/DISK/replica.json     its point; a replica without one is incomplete
+//! vms/replicas/journals/MARK.ready   a complete point that has to be applied
+//! vms/replicas/journals/ID.partial   a point that is arriving
+//! ```
+//!
+//! A disk that has a point changes only by a complete journal. So after any crash, all disks of a group have either the
+//! old point, or a journal that leads to the new one.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use blixard_core::{DiskId, PointId};
+use blixard_hypervisor::{BaseDisk, Driver, Piece, Place, StoredDisk};
+use blixard_repository::stream;
+use blixard_runtime::private_file::write_private;
+use serde::{Deserialize, Serialize};
+
+use super::wire::{PointInfo, counted, read_message};
+use crate::points::driver_error;
+
+const RECORD_FILE: &str = "replica.json";
+const VARIABLES_FILE: &str = "uefi-vars.fd";
+const DISK_FILE: &str = "disk.qcow2";
+const JOURNALS: &str = "journals";
+const READY: &str = "ready";
+const PARTIAL: &str = "partial";
+
+/// Finds the image below a disk. Returns none for a disk that no longer exists.
+pub(super) type BaseOf<'a> = &'a dyn Fn(DiskId) -> io::Result<Option<Option<BaseDisk>>>;
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) point: PointInfo,
+    /// Promotion that turns the replica into the disk. The record moves with the folder.
+    pub(super) promotion: Option<PointId>,
+}
+
+/// First message of a journal. Frames follow, for the UEFI variables and for the disks that had a point before.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct JournalHead {
+    pub(super) point: PointInfo,
+    /// All disks of the group, with their serial numbers.
+    pub(super) disks: Vec<(DiskId, Option<String>)>,
+}
+
+/// Journal that is being written. It is deleted unless it is committed.
+pub(super) struct Journal {
+    pub(super) file: BufWriter<File>,
+    path: PathBuf,
+    ready: PathBuf,
+}
+
+impl Journal {
+    /// Makes the point durable. It counts as the replica's from now on.
+    pub(super) fn commit(&mut self) -> io::Result<PathBuf> {
+        self.file.write_all(&stream::encode_end(&Ok(())))?;
+        self.file.flush()?;
+        self.file.get_ref().sync_all()?;
+        fs::rename(&self.path, &self.ready)?;
+        sync_parent(&self.ready).map(|()| self.ready.clone())
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        // The next journal of the group replaces a file that remains.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+pub(super) struct ReplicaFiles {
+    /// Root folder of the driver.
+    pub(super) root: PathBuf,
+    pub(super) driver: Arc<dyn Driver>,
+    /// Held while the journal of an earlier attempt is applied. It may have disks of what is another group by now.
+    pub(super) recovery: Mutex<()>,
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+/// Reads the record in the folder of a disk. A damaged one, or one without its disk, counts as none.
+pub(super) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
+    let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?.filter(|_| folder.join(DISK_FILE).exists());
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+}
+
+impl ReplicaFiles {
+    pub(super) fn folder(&self, place: Place, disk: DiskId) -> PathBuf {
+        place.folder(&self.root).join(disk.to_string())
+    }
+
+    pub(super) fn has_content(&self, disk: DiskId) -> bool {
+        self.folder(Place::Replicas, disk).join(DISK_FILE).exists()
+    }
+
+    pub(super) fn record(&self, disk: DiskId) -> io::Result<Option<Record>> {
+        record_in(&self.folder(Place::Replicas, disk))
+    }
+
+    pub(super) fn write_record(&self, disk: DiskId, record: Record) -> io::Result<()> {
+        write_private(&self.folder(Place::Replicas, disk).join(RECORD_FILE), &serde_json::to_vec(&record)?)
+            .map_err(io::Error::other)
+    }
+
+    /// Removes the record of a disk whose file is gone. It must not describe the next file.
+    pub(super) fn remove_record(&self, disk: DiskId) -> io::Result<()> {
+        let path = self.folder(Place::Replicas, disk).join(RECORD_FILE);
+        unless_missing(fs::remove_file(&path))?.map_or(Ok(()), |()| sync_parent(&path))
+    }
+
+    fn journals(&self, ending: &str) -> io::Result<Vec<PathBuf>> {
+        let entries = unless_missing(fs::read_dir(Place::Replicas.folder(&self.root).join(JOURNALS)))?;
+        let paths: Vec<PathBuf> =
+            entries.into_iter().flatten().map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+        Ok(paths.into_iter().filter(|path| path.extension().is_some_and(|own| own == ending)).collect())
+    }
+
+    /// Returns the complete journals that have one of these disks.
+    fn ready_journals(&self, disks: &[DiskId]) -> io::Result<Vec<(PathBuf, JournalHead)>> {
+        let mut found = Vec::new();
+        for path in self.journals(READY)? {
+            let Some(mut file) = unless_missing(File::open(&path))? else { continue };
+            let head: JournalHead = read_message(&mut file).map_err(|error| damaged_journal(&path, &error))?;
+            found.extend(head.disks.iter().any(|(disk, _)| disks.contains(disk)).then_some((path, head)));
+        }
+        Ok(found)
+    }
+
+    /// Returns the point that all these disks have, or will have once their journals are applied. It needs no lock.
+    pub(super) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<PointInfo>> {
+        let (journals, mut points) = (self.ready_journals(disks)?, Vec::new());
+        for disk in disks {
+            let journal = journals.iter().find(|(_, head)| head.disks.iter().any(|(own, _)| own == disk));
+            points.push(match journal.filter(|_| self.has_content(*disk)) {
+                Some((_, head)) => Some(head.point),
+                None => self.record(*disk)?.map(|record| record.point),
+            });
+        }
+        Ok(points.first().copied().flatten().filter(|first| points.iter().all(|point| *point == Some(*first))))
+    }
+
+    pub(super) fn remove_partial_journals(&self) -> io::Result<()> {
+        self.journals(PARTIAL)?.iter().try_for_each(fs::remove_file)
+    }
+
+    pub(super) fn begin_journal(&self, group: DiskId, head: &JournalHead) -> io::Result<Journal> {
+        let folder = Place::Replicas.folder(&self.root).join(JOURNALS);
+        if !folder.exists() {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+            sync_parent(&folder)?;
+        }
+        let (path, ready) =
+            (folder.join(format!("{group}.{PARTIAL}")), folder.join(format!("{}.{READY}", head.point.mark)));
+        let file = File::options().create(true).write(true).truncate(true).mode(0o600).open(&path)?;
+        let mut journal = Journal { file: BufWriter::new(file), path, ready };
+        journal.file.write_all(&counted(&serde_json::to_vec(head)?))?;
+        Ok(journal)
+    }
+
+    /// Applies the complete journals of earlier attempts that have one of these disks.
+    pub(super) fn recover(&self, disks: &[DiskId], base_of: BaseOf<'_>) -> io::Result<()> {
+        if self.ready_journals(disks)?.is_empty() {
+            return Ok(());
+        }
+        let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ready_journals(disks)?.iter().try_for_each(|(path, _)| self.apply(path, base_of))
+    }
+
+    /// Applies a complete journal to those of its disks that still exist, and deletes it. It can be repeated.
+    pub(super) fn apply(&self, path: &Path, base_of: BaseOf<'_>) -> io::Result<()> {
+        let mut file = BufReader::new(File::open(path)?);
+        let head: JournalHead = read_message(&mut file)?;
+        let mut existing = Vec::new();
+        for (disk, volume) in head.disks.iter().filter(|(disk, _)| self.has_content(*disk)) {
+            existing.extend(base_of(*disk)?.map(|base| (*disk, volume, base)));
+        }
+
+        let mut next =
+            || stream::decode(&mut |buffer| file.read_exact(buffer)).map_err(|error| damaged_journal(path, &error));
+        let (variables, mut piece) = match next()? {
+            Some(Piece::Variables(content)) => (Some(content), next()?),
+            other => (None, other),
+        };
+        while let Some(Piece::Disk { volume, bytes, chunks, .. }) = piece.take() {
+            let mut content = content_until_next_disk(&mut next, &mut piece);
+            if let Some((disk, _, base)) = existing.iter().find(|(_, own, _)| **own == volume) {
+                let mut stored = StoredDisk::new(Place::Replicas, disk.to_string(), volume, bytes);
+                stored.base.clone_from(base);
+                // A file that is too small grows when it is used. So most points of an idle guest need no QEMU.
+                if chunks > 0 {
+                    self.driver.write_stored(&stored, &mut content).map_err(driver_error)?;
+                }
+            }
+            content.try_for_each(|piece| piece.map(drop))?;
+        }
+
+        for (disk, volume, _) in &existing {
+            if volume.is_none() {
+                self.write_variables(*disk, variables.as_deref())?;
+            }
+            self.write_record(*disk, Record { point: head.point, promotion: None })?;
+        }
+        // A journal that came back after a power loss would overwrite a later point.
+        fs::remove_file(path).and_then(|()| sync_parent(path))
+    }
+
+    fn write_variables(&self, disk: DiskId, variables: Option<&[u8]>) -> io::Result<()> {
+        let path = self.folder(Place::Replicas, disk).join(VARIABLES_FILE);
+        match variables {
+            _ if unless_missing(fs::read(&path))?.as_deref() == variables => Ok(()),
+            Some(content) => write_private(&path, content).map_err(io::Error::other),
+            None => fs::remove_file(path),
+        }
+    }
+
+    /// Deletes the folder of a disk. The record goes first, so that a part of the folder never counts as a replica.
+    pub(super) fn delete(&self, place: Place, disk: DiskId) -> io::Result<()> {
+        let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
+        self.remove_record(disk)?;
+        let folder = self.folder(place, disk);
+        unless_missing(fs::remove_dir_all(&folder))?.map_or(Ok(()), |()| sync_parent(&folder))?;
+
+        let unused = self
+            .ready_journals(&[disk])?
+            .into_iter()
+            .filter(|(_, head)| !head.disks.iter().any(|(disk, _)| self.has_content(*disk)));
+        unused.into_iter().try_for_each(|(path, _)| fs::remove_file(path))
+    }
+}
+
+/// Returns the pieces up to the next disk, which it stores in `following`, or up to the end.
+pub(super) fn content_until_next_disk<'a>(
+    next: &'a mut dyn FnMut() -> io::Result<Option<Piece>>,
+    following: &'a mut Option<Piece>,
+) -> impl Iterator<Item = io::Result<Piece>> {
+    let content = move || match next().transpose()? {
+        Ok(disk @ Piece::Disk { .. }) => following.replace(disk).and(None),
+        other => Some(other),
+    };
+    std::iter::from_fn(content).fuse()
+}
+
+fn damaged_journal(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("read {}: {error}", path.display()))
+}

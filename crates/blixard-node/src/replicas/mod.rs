@@ -1,0 +1,377 @@
+//! Carries out this node's duties for volumes and replicas.
+//!
+//! [`State::disk_duties`](blixard_core::State::disk_duties) lists them. Each runs as a task until the state no longer
+//! lists it, and can be repeated after a crash.
+//!
+//! ```text
+//! mod.rs       runs the duties; creates, releases, promotes and deletes disks
+//! pull.rs      keeps a replica up to date
+//! source.rs    serves the replicas of this node's disks, and reports those that fall behind
+//! files.rs     records and journals of replicas
+//! wire.rs      the protocol between the two nodes
+//! ```
+
+mod files;
+mod pull;
+mod source;
+mod wire;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use blixard_consensus::Raft;
+use blixard_core::{
+    Actor, Change, Command, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId, PointId, Replica, StorageReport, VmId,
+};
+use blixard_hypervisor::{BaseDisk, Driver, Launch, Place, Volume};
+use blixard_repository::{Progress, VmStore};
+use blixard_runtime::tasks::{self, TaskGuard};
+use blixard_runtime::{backoff, clock};
+use blixard_transport::{Connection, Handler, Protocol, Transport};
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedMutexGuard, Semaphore};
+
+use crate::agent::Agent;
+use crate::login_authority;
+use crate::points::{PointWorker, driver_error};
+use crate::transfers::Transfers;
+use files::{Record, ReplicaFiles};
+use wire::{Link, PointInfo, Request, Status};
+
+/// Replicas of one node that get a whole disk at a time, and those that get changes. More would only share the same disk
+/// and link.
+const WHOLE_COPIES_MAX: usize = 2;
+const UPDATES_MAX: usize = 8;
+/// Minimum time between two looks at the state.
+const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
+/// Shortest and longest wait before a duty is repeated.
+const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+
+/// Modules that the duties use.
+pub(crate) struct ReplicaServices {
+    pub(crate) me: NodeId,
+    pub(crate) raft: Raft,
+    pub(crate) transport: Transport,
+    pub(crate) transfers: Transfers,
+    pub(crate) agent: Agent,
+    pub(crate) points: PointWorker,
+    pub(crate) driver: Arc<dyn Driver>,
+    /// Root folder of the driver.
+    pub(crate) vms: PathBuf,
+}
+
+/// Worker for the volumes and replicas of one node. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Replicas {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    me: NodeId,
+    raft: Raft,
+    transport: Transport,
+    transfers: Transfers,
+    agent: Agent,
+    points: PointWorker,
+    files: ReplicaFiles,
+    whole_copies: Semaphore,
+    updates: Semaphore,
+    locks: Mutex<BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>>,
+    receivers: Mutex<source::Receivers>,
+    /// Last failure of each duty that is being repeated.
+    failures: Mutex<BTreeMap<DiskDuty, String>>,
+}
+
+fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
+    group.disks.iter().map(|disk| disk.id).collect()
+}
+
+impl Replicas {
+    pub(crate) fn new(services: ReplicaServices) -> Self {
+        let ReplicaServices { me, raft, transport, transfers, agent, points, driver, vms } = services;
+        let files = ReplicaFiles { root: vms, driver, recovery: Mutex::default() };
+        let (whole_copies, updates) = (Semaphore::new(WHOLE_COPIES_MAX), Semaphore::new(UPDATES_MAX));
+        let (locks, receivers, failures) = Default::default();
+        let inner = Inner {
+            me,
+            raft,
+            transport,
+            transfers,
+            agent,
+            points,
+            files,
+            whole_copies,
+            updates,
+            locks,
+            receivers,
+            failures,
+        };
+        Self { inner: Arc::new(inner) }
+    }
+
+    pub(crate) fn handler(&self) -> Handler {
+        let replicas = self.clone();
+        blixard_transport::handler(move |connection| replicas.clone().serve(connection))
+    }
+
+    /// Runs the duties of this node. Never returns.
+    pub(crate) async fn run(self) {
+        let replicas = self.clone();
+        if let Ok(Err(error)) = tasks::blocking(move || replicas.inner.files.remove_partial_journals()).await {
+            tracing::warn!(%error, "cannot delete the incomplete journals of replicas");
+        }
+        // An older state may order the deletion of what has become a replica again.
+        while self.inner.raft.barrier().await.is_err() {
+            tokio::time::sleep(LOOK_WAIT_MIN).await;
+        }
+
+        let (mut applied, mut running) = (self.inner.raft.watch(), BTreeMap::<DiskDuty, TaskGuard>::new());
+        loop {
+            applied.notice();
+            let duties = self.inner.raft.read(|state| {
+                self.forget_receivers(state);
+                state.disk_duties(self.inner.me)
+            });
+            running.retain(|duty, _| duties.contains(duty));
+            self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner).retain(|duty, _| duties.contains(duty));
+            for duty in duties {
+                running.entry(duty).or_insert_with(|| tasks::spawn_tied(self.clone().carry_out(duty)));
+            }
+            tokio::time::sleep(LOOK_WAIT_MIN).await;
+            applied.changed().await;
+        }
+    }
+
+    /// Repeats a duty until it is dropped. The state may list it again before the loop has seen it disappear.
+    async fn carry_out(self, duty: DiskDuty) {
+        for tries in 1.. {
+            let report = match duty {
+                DiskDuty::Replicate(group) => return self.replicate(group).await,
+                DiskDuty::Watch(group) => return self.watch(group).await,
+                DiskDuty::Create(volume) => self.create(volume).await,
+                DiskDuty::Release(volume, vm) => self.release(volume, vm).await,
+                DiskDuty::Promote(group) => self.promote(group).await,
+                DiskDuty::Delete(disk) => self.delete(disk).await,
+                _ => return,
+            };
+            match report {
+                Ok(Some(report)) => _ = self.report(report).await,
+                Ok(None) => {}
+                Err(error) => {
+                    let (failures, text) = (&self.inner.failures, error.to_string());
+                    if failures.lock().unwrap_or_else(PoisonError::into_inner).insert(duty, text.clone()) != Some(text)
+                    {
+                        tracing::warn!(?duty, %error, "work on a volume or replica has failed; retrying");
+                    }
+                }
+            }
+            tokio::time::sleep(backoff::after(tries, RETRY_WAITS.0, RETRY_WAITS.1)).await;
+        }
+    }
+
+    /// Returns the failures of the duties that create, release, promote or delete a disk.
+    pub(crate) fn failures(&self) -> Vec<(DiskDuty, String)> {
+        self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner).clone().into_iter().collect()
+    }
+
+    /// Returns true if the cluster has accepted a report.
+    async fn report(&self, report: StorageReport) -> bool {
+        let (node, at) = (self.inner.me, clock::now());
+        let command =
+            Command { request: None, at, by: Actor::Node(node), change: Change::ReportStorage { node, report } };
+        matches!(self.inner.raft.propose(&command).await, Ok(Ok(_)))
+    }
+
+    async fn create(&self, id: DiskId) -> io::Result<Option<StorageReport>> {
+        let volume = self.inner.raft.read(|state| {
+            let volume = state.storage.volumes.get(&id).filter(|volume| !volume.is_made)?;
+            Some(Volume::new(id.to_string(), volume.serial.as_str(), volume.definition.size.0 << 20))
+        });
+        let (Some(volume), driver) = (volume, self.inner.files.driver.clone()) else { return Ok(None) };
+        self.with_locks(&[id], move || driver.create_volume(&volume).map_err(driver_error)).await?;
+        Ok(Some(StorageReport::VolumeMade(id)))
+    }
+
+    async fn release(&self, volume: DiskId, vm: VmId) -> io::Result<Option<StorageReport>> {
+        let is_released = self.inner.agent.release_volume(vm, volume, false).await.map_err(driver_error)?;
+        Ok(is_released.then_some(StorageReport::VolumeReleased(volume, vm)))
+    }
+
+    async fn delete(&self, disk: DiskId) -> io::Result<Option<StorageReport>> {
+        let replicas = self.clone();
+        let delete = move || {
+            let Inner { raft, me, files, .. } = &*replicas.inner;
+            let Some(order) = raft.read(|state| state.replica(disk, *me)).filter(|it| !it.is_wanted()) else {
+                return Ok(None);
+            };
+            files.delete(Place::Replicas, disk)?;
+            if order == Replica::Retired {
+                files.delete(Place::Volumes, disk)?;
+            }
+            Ok(Some(StorageReport::Deleted(disk, order)))
+        };
+        self.with_locks(&[disk], delete).await
+    }
+
+    async fn promote(&self, id: DiskId) -> io::Result<Option<StorageReport>> {
+        let found = self.inner.raft.read(|state| {
+            let group = state.disk_group(id)?;
+            let promotion = state.promotion_of(&group).filter(|promotion| promotion.node == self.inner.me)?;
+            let waiting = state.storage.promotions.iter().filter(|(_, known)| **known == promotion);
+            Some((group.vm(), promotion.id, waiting.map(|(disk, _)| *disk).collect::<Vec<_>>()))
+        });
+        let Some((vm, promotion, disks)) = found else { return Ok(None) };
+        let vm = vm.filter(|_| disks.contains(&id));
+        let launch = match vm {
+            Some(vm) => Some(self.inner.agent.describe_disks(vm).await.map_err(io::Error::other)?),
+            None => None,
+        };
+
+        let (replicas, runtime, own) = (self.clone(), Handle::current(), disks.clone());
+        let point =
+            self.with_locks(&disks, move || replicas.promote_disks(&runtime, promotion, &own, launch.as_ref())).await?;
+        let Some(vm) = vm else {
+            return Ok(Some(StorageReport::Promoted { id: promotion, snapshots: Vec::new(), login: None }));
+        };
+
+        let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
+        let (listed, login) = self.inner.raft.read(|state| {
+            let listed: Vec<PointId> = state.points_of(vm).snapshots.iter().map(|it| it.point.id).collect();
+            (listed, point.login.map(|login| login_authority::from_point(state, vm, login)))
+        });
+        let snapshots = tasks::blocking(move || {
+            let (kept, deleted): (Vec<_>, Vec<_>) = store.points()?.into_iter().partition(|id| listed.contains(id));
+            // The next deletion of a snapshot frees their chunks.
+            store.delete(&deleted).map(|()| kept)
+        });
+        Ok(Some(StorageReport::Promoted { id: promotion, snapshots: snapshots.await??, login }))
+    }
+
+    /// Moves the folders of replicas to those of their disks, the VM's own last. Returns their point.
+    fn promote_disks(
+        &self,
+        runtime: &Handle,
+        id: PointId,
+        disks: &[DiskId],
+        vm: Option<&Launch>,
+    ) -> io::Result<PointInfo> {
+        let files = &self.inner.files;
+        files.recover(disks, &|disk| self.base_of(runtime, disk))?;
+        let launch_of = |disk: &DiskId| vm.filter(|launch| launch.vm == disk.to_string());
+
+        let (mut points, mut pending) = (Vec::new(), Vec::new());
+        for disk in disks {
+            let target =
+                launch_of(disk).map_or_else(|| files.folder(Place::Volumes, *disk), |vm| files.root.join(&vm.vm));
+            let promoted = files::record_in(&target)?.filter(|record| record.promotion == Some(id));
+            pending.extend(promoted.is_none().then_some(*disk));
+            points.push(promoted.or(files.record(*disk)?).map(|record| record.point));
+        }
+        let point = points.first().copied().flatten().filter(|first| points.iter().all(|point| *point == Some(*first)));
+        let point =
+            point.ok_or_else(|| io::Error::other("the replica has lost its point: fail over to another one"))?;
+
+        pending.sort_by_key(|disk| launch_of(disk).is_some());
+        for disk in pending {
+            files.write_record(disk, Record { point, promotion: Some(id) })?;
+            files.driver.promote(&disk.to_string(), launch_of(&disk)).map_err(driver_error)?;
+        }
+        Ok(point)
+    }
+
+    /// Takes the locks of the replicas of some disks.
+    async fn lock(&self, disks: &[DiskId]) -> Vec<OwnedMutexGuard<()>> {
+        let (mut sorted, mut guards) = (disks.to_vec(), Vec::new());
+        sorted.sort();
+        for disk in sorted {
+            let lock = {
+                let mut locks = self.inner.locks.lock().unwrap_or_else(PoisonError::into_inner);
+                locks.retain(|_, lock| lock.strong_count() > 0);
+                let lock = locks.get(&disk).and_then(Weak::upgrade).unwrap_or_default();
+                locks.insert(disk, Arc::downgrade(&lock));
+                lock
+            };
+            guards.push(lock.lock_owned().await);
+        }
+        guards
+    }
+
+    /// Runs blocking work that keeps the locks until it ends, even if the caller has given up.
+    async fn with_locks<T: Send + 'static>(
+        &self,
+        disks: &[DiskId],
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let locks = self.lock(disks).await;
+        tasks::blocking(move || {
+            let _locks = locks;
+            work()
+        })
+        .await?
+    }
+
+    /// Returns the image below a disk, or none if the state no longer has the disk. It blocks.
+    fn base_of(&self, runtime: &Handle, disk: DiskId) -> io::Result<Option<Option<BaseDisk>>> {
+        let exists = |state: &blixard_core::State| {
+            state.storage.volumes.contains_key(&disk) || state.vms.contains_key(&VmId(disk.0))
+        };
+        let base = runtime.block_on(self.inner.agent.base_of(disk)).map_err(io::Error::other)?;
+        Ok(self.inner.raft.read(exists).then_some(base))
+    }
+
+    /// Returns the point that this node's replica of a group has.
+    async fn own_point(&self, group: &DiskGroup) -> Option<PointInfo> {
+        let (replicas, disks) = (self.clone(), ids_of(group));
+        tasks::blocking(move || replicas.inner.files.point_of(&disks)).await.ok()?.ok()?
+    }
+
+    fn link(&self, peer: EndpointId, progress: Progress) -> Link {
+        Link { runtime: tasks::bulk(), limits: self.inner.transfers.limits().clone(), peer, progress }
+    }
+
+    async fn connect(&self, node: NodeId) -> io::Result<(EndpointId, Connection)> {
+        let peer = self.inner.raft.read(|state| state.nodes.get(&node).map(|node| node.endpoint));
+        let peer = peer.ok_or_else(|| io::Error::other(format!("node {node} was removed")))?;
+        let connection = self.inner.transport.connect(peer, Protocol::Replicas).await;
+        Ok((peer, connection.map_err(|error| io::Error::other(format!("node {node} does not answer: {error}")))?))
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: &Request, limit: Duration) -> io::Result<T> {
+        let asked = async { wire::ask(&self.connect(node).await?.1, request).await.map(|(answer, ..)| answer) };
+        tokio::time::timeout(limit, asked).await?
+    }
+
+    /// Asks a node what it knows of the replicas of a group. Returns none if it does not answer in time.
+    pub(crate) async fn status_at(&self, node: NodeId, group: DiskId, limit: Duration) -> Option<Status> {
+        match node == self.inner.me {
+            true => Some(self.status(group).await),
+            false => self.ask(node, &Request::Status { group }, limit).await.ok(),
+        }
+    }
+
+    /// Returns the folders with disks that the state does not place on this node, as paths below the driver's root.
+    pub(crate) async fn leftovers(&self) -> Vec<PathBuf> {
+        let Inner { raft, me, files, .. } = &*self.inner;
+        let (root, places) = (files.root.clone(), [Place::Volumes, Place::Replicas, Place::SetAside]);
+        let list = move |place: Place| {
+            let entries = std::fs::read_dir(place.folder(&root)).into_iter().flatten().flatten();
+            let disks = entries.filter(|entry| entry.path().join("disk.qcow2").exists());
+            disks.map(|entry| (place, entry.file_name().to_string_lossy().into_owned())).collect::<Vec<_>>()
+        };
+        let found = tasks::blocking(move || places.map(list).concat()).await.unwrap_or_default();
+
+        let is_known = |(place, name): &(Place, String)| {
+            let Ok(disk) = name.parse::<DiskId>() else { return false };
+            raft.read(|state| match (place, state.replica(disk, *me)) {
+                (Place::Replicas, replica) => replica.is_some(),
+                (_, Some(Replica::Retired)) => true,
+                _ => state.storage.volumes.get(&disk).is_some_and(|volume| volume.node == Some(*me)),
+            })
+        };
+        found.into_iter().filter(|it| !is_known(it)).map(|(place, name)| place.folder("".as_ref()).join(name)).collect()
+    }
+}

@@ -1,0 +1,120 @@
+//! The manifest of a point: what it is, and all that a cluster needs to create its VM again.
+
+use std::io;
+
+use blixard_core::{
+    BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point, PointId, PointLogin, State, Vm, VmDefinition,
+    VmId, VmName,
+};
+use serde::{Deserialize, Serialize};
+
+/// Format of manifests and of repositories. Readers ignore fields that they do not know.
+pub(crate) const FORMAT: u32 = 1;
+
+/// Manifest of a complete point.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PointManifest {
+    pub(crate) format: u32,
+    /// Summary of the point.
+    pub point: Point,
+    /// True for a backup that a retention may delete.
+    pub is_scheduled: bool,
+    /// Name under which the hypervisor has recorded the changes after the point.
+    pub mark: PointId,
+    /// The VM.
+    pub vm: Subject,
+    /// Hash of the list of chunks, computed like that of a chunk.
+    pub(crate) list_hash: BlobHash,
+}
+
+/// The VM of a point, as it was then.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Subject {
+    /// Id of the VM.
+    pub id: VmId,
+    /// Name of the VM.
+    pub name: VmName,
+    /// A newer release may have written properties that this one does not know. The disk can still be read then.
+    definition: serde_json::Value,
+    /// Content of its first-boot files.
+    pub files: Vec<ConfigFile>,
+    /// Its image.
+    pub image: Manifest,
+    /// Way in which it boots.
+    pub boot_mode: BootMode,
+    /// Authority for logins that its guest trusts.
+    pub login: Option<PointLogin>,
+}
+
+/// A file of an image.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct ImageFile {
+    /// Name in the list of chunks.
+    pub name: &'static str,
+    /// Hash and length.
+    pub part: Part,
+}
+
+impl PointManifest {
+    /// Creates the manifest of a point whose chunks were just read. The store adds the sizes.
+    pub fn new(point: Point, mark: PointId, vm: Subject) -> Self {
+        Self { format: FORMAT, point, is_scheduled: false, mark, vm, list_hash: BlobHash([0; 32]) }
+    }
+}
+
+impl Subject {
+    /// Describes a VM of the state, without its login. Returns none if its image is unknown.
+    pub fn of(state: &State, vm: &Vm) -> Option<Self> {
+        Some(Self {
+            id: vm.id,
+            name: vm.name.clone(),
+            definition: serde_json::to_value(state.definition(vm)).ok()?,
+            files: vm.config_files().to_vec(),
+            image: state.images.get(&vm.image())?.manifest.clone(),
+            boot_mode: state.boot_mode(vm),
+            login: None,
+        })
+    }
+
+    /// Returns the definition of the VM.
+    ///
+    /// # Errors
+    /// When it has a property that this release does not know.
+    pub fn definition(&self) -> io::Result<VmDefinition> {
+        let newer =
+            |error| io::Error::other(format!("a newer release of Blixard has defined the VM ({error}): run that one"));
+        VmDefinition::deserialize(&self.definition).map_err(newer)
+    }
+
+    /// Returns the files of the VM's image.
+    pub fn image_files(&self) -> Vec<ImageFile> {
+        image_files(&self.image, self.boot_mode.cdrom)
+    }
+
+    /// Returns true if an image has the content of the VM's, whatever its name and its index of chunks.
+    pub fn has_image(&self, image: &Manifest) -> bool {
+        let cmdline = |image: &Manifest| match image {
+            Manifest::Kernel { cmdline, .. } => Some(cmdline.clone()),
+            Manifest::Disk(_) => None,
+        };
+        image_files(image, self.boot_mode.cdrom) == self.image_files() && cmdline(image) == cmdline(&self.image)
+    }
+}
+
+/// Returns the files of an image. The name of a disk says whether the VM's own disk is on top of it.
+fn image_files(image: &Manifest, is_cdrom: bool) -> Vec<ImageFile> {
+    let disk = image.disk().map(|disk| match (is_cdrom, disk.format) {
+        (false, DiskFormat::Raw) => ("image.raw", disk.part),
+        (false, DiskFormat::Qcow2) => ("image.qcow2", disk.part),
+        (true, DiskFormat::Raw) => ("cdrom.raw", disk.part),
+        (true, DiskFormat::Qcow2) => ("cdrom.qcow2", disk.part),
+    });
+    let (kernel, initrd) = match image {
+        Manifest::Kernel { kernel, initrd, .. } => (Some(("kernel", *kernel)), initrd.map(|initrd| ("initrd", initrd))),
+        Manifest::Disk(_) => (None, None),
+    };
+    [kernel, initrd, disk].into_iter().flatten().map(|(name, part)| ImageFile { name, part }).collect()
+}

@@ -1,0 +1,218 @@
+//! The objects of one owner: names, manifests, lists, and the deletion of points.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use blake3::Hash;
+use blixard_core::{PointId, UnixMs};
+use blixard_hypervisor::CHUNK_BYTES;
+use serde::Deserialize;
+
+use crate::chunk_list::{ChunkList, LIST_BYTES_MAX};
+use crate::codec::Codec;
+use crate::folder::Folder;
+use crate::manifest::FORMAT;
+use crate::storage::Storage;
+use crate::workers::in_order;
+use crate::{PointManifest, Progress, context, damaged};
+
+pub(crate) const POINTS: &str = "points";
+pub(crate) const CHUNKS: &str = "chunks";
+pub(crate) const DAMAGED: &str = "damaged";
+/// Length of a manifest, which has the VM's user data and files.
+pub(crate) const MANIFEST_BYTES_MAX: u64 = 4 << 20;
+/// The end of the year 9999, after which a time has no usual form as text.
+const TIME_MAX: UnixMs = UnixMs(253_402_300_800_000);
+/// Folder of the snapshots in that of a VM, and the name of their only owner.
+const SNAPSHOTS: &str = "snapshots";
+const SNAPSHOT_OWNER: &str = "vm";
+
+/// Storage with the encoding of its objects.
+pub(crate) struct Objects {
+    pub(crate) storage: Storage,
+    pub(crate) codec: Codec,
+    /// True if damage must not be marked.
+    pub(crate) is_read_only: bool,
+}
+
+/// The points of one VM in one repository. Cheap to clone.
+#[derive(Clone)]
+pub struct VmStore {
+    pub(crate) objects: Arc<Objects>,
+    pub(crate) owner: String,
+}
+
+impl VmStore {
+    /// Returns the snapshots in the folder of a VM. They are deleted with that folder.
+    pub fn of_snapshots(vm_folder: &Path) -> Self {
+        let storage = Storage::Folder(Folder { base: vm_folder.to_owned(), root: vm_folder.join(SNAPSHOTS) });
+        let objects = Objects { storage, codec: Codec::default(), is_read_only: false };
+        Self { objects: Arc::new(objects), owner: SNAPSHOT_OWNER.to_owned() }
+    }
+
+    pub(crate) fn prefix(&self, kind: &str) -> String {
+        format!("{kind}/{}", self.owner)
+    }
+
+    pub(crate) fn name(&self, kind: &str, rest: impl std::fmt::Display) -> String {
+        format!("{kind}/{}/{rest}", self.owner)
+    }
+
+    /// Returns the objects of one kind whose names have a value.
+    pub(crate) fn listed<T, All>(&self, kind: &str, value_of: impl Fn(&str) -> Option<T>) -> io::Result<All>
+    where
+        All: Default + Extend<T>,
+    {
+        let mut all = All::default();
+        self.objects.storage.list(&self.prefix(kind), &mut |name| all.extend(value_of(name)))?;
+        Ok(all)
+    }
+
+    fn get(&self, name: &str, bytes_max: u64, hash: Option<Hash>) -> io::Result<Vec<u8>> {
+        self.decode(name, self.objects.storage.get(name, stored_bytes_max(bytes_max))?, bytes_max, hash)
+    }
+
+    pub(crate) fn decode(
+        &self,
+        name: &str,
+        stored: Vec<u8>,
+        bytes_max: u64,
+        hash: Option<Hash>,
+    ) -> io::Result<Vec<u8>> {
+        let content = self.objects.codec.decode(stored, bytes_max).map_err(context(format!("{name} is damaged")))?;
+        if hash.is_some_and(|hash| hash != self.objects.codec.hash(&content)) {
+            return Err(damaged(format!("{name} is damaged: it has another hash")));
+        }
+        Ok(content)
+    }
+
+    /// Stores content. Returns the bytes that it takes.
+    pub(crate) fn put(&self, name: &str, content: &[u8]) -> io::Result<u64> {
+        let encoded = self.objects.codec.encode(content)?;
+        let bytes = encoded.len() as u64;
+        self.objects.storage.put(name, encoded).map(|()| bytes)
+    }
+
+    /// Reads and verifies a chunk. Marks a damaged one, so that no new point relies on it.
+    pub(crate) fn chunk(&self, hash: Hash) -> io::Result<Vec<u8>> {
+        self.get(&self.name(CHUNKS, hash), CHUNK_BYTES, Some(hash)).inspect_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData && !self.objects.is_read_only {
+                // The caller reports the damage, which matters more than a missing mark.
+                let _ = self.objects.storage.put(&self.name(DAMAGED, hash), Vec::new());
+            }
+        })
+    }
+
+    /// Returns the ids of the complete points.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    pub fn points(&self) -> io::Result<Vec<PointId>> {
+        self.listed(POINTS, point_of)
+    }
+
+    /// Reads the manifest of a point.
+    ///
+    /// # Errors
+    /// When it is missing or damaged, has a newer format, or the storage fails.
+    pub fn manifest(&self, id: PointId) -> io::Result<PointManifest> {
+        let stored =
+            self.objects.storage.get(&self.name(POINTS, format!("{id}.json")), stored_bytes_max(MANIFEST_BYTES_MAX))?;
+        self.decode_manifest(id, stored)
+    }
+
+    pub(crate) fn decode_manifest(&self, id: PointId, stored: Vec<u8>) -> io::Result<PointManifest> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            format: u32,
+        }
+
+        let name = self.name(POINTS, format!("{id}.json"));
+        let json = self.decode(&name, stored, MANIFEST_BYTES_MAX, None)?;
+        if let Ok(Versioned { format }) = serde_json::from_slice(&json)
+            && format > FORMAT
+        {
+            return Err(damaged(format!("{name} has format {format}: run a newer release of Blixard")));
+        }
+        let is_valid = |manifest: &PointManifest| manifest.point.id == id && manifest.point.created_at < TIME_MAX;
+        let manifest = serde_json::from_slice(&json).ok().filter(is_valid);
+        manifest.ok_or_else(|| damaged(format!("{name} is damaged: it is not the manifest of this point")))
+    }
+
+    /// Returns the manifests that are not damaged, the newest first.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    pub fn manifests(&self, progress: &Progress) -> io::Result<Vec<PointManifest>> {
+        let read = |id| {
+            let store = self.clone();
+            move || {
+                store
+                    .manifest(id)
+                    .map(Some)
+                    .or_else(|error| if crate::is_damage(&error) { Ok(None) } else { Err(error) })
+            }
+        };
+        let all = in_order(self.points()?.into_iter().map(read), progress).filter_map(Result::transpose);
+        let mut all: Vec<PointManifest> = all.collect::<io::Result<_>>()?;
+        all.sort_by_key(|manifest| std::cmp::Reverse(manifest.point.created_at));
+        Ok(all)
+    }
+
+    pub(crate) fn chunk_list(&self, manifest: &PointManifest) -> io::Result<ChunkList> {
+        let name = self.name(POINTS, format!("{}.list", manifest.point.id));
+        let text = self.get(&name, LIST_BYTES_MAX, Some(manifest.list_hash.0.into()))?;
+        ChunkList::parse(&text).map_err(context(format!("{name} is damaged")))
+    }
+
+    /// Deletes points, if they exist. [`Self::free_space`] deletes their chunks.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    pub fn delete(&self, points: &[PointId]) -> io::Result<()> {
+        points.iter().try_for_each(|id| self.objects.storage.delete(&self.name(POINTS, format!("{id}.json"))))?;
+        // A manifest that came back after a power loss would lack its chunks.
+        self.objects.storage.sync(&self.prefix(POINTS))
+    }
+
+    /// Deletes all objects that no complete point needs.
+    ///
+    /// # Errors
+    /// When the storage fails. Nothing is deleted while a manifest or list cannot be read.
+    pub fn free_space(&self, progress: &Progress) -> io::Result<()> {
+        let (points, mut needed) = (self.points()?, HashSet::new());
+        for id in &points {
+            let list = self.manifest(*id).and_then(|manifest| self.chunk_list(&manifest));
+            needed.extend(list.map_err(context(format!("no space is freed while {id} cannot be read")))?.hashes());
+            progress.advance(0)?;
+        }
+
+        // An interrupted write leaves a temporary file. The storage may also have files that a person has put there.
+        let is_temporary = |name: &str| name.starts_with(".tmp");
+        let mut unused = Vec::new();
+        for kind in [CHUNKS, DAMAGED, POINTS] {
+            let is_unused = |name: &str| match name.strip_suffix(".list") {
+                Some(id) => id.parse().is_ok_and(|id| !points.contains(&id)),
+                None => is_temporary(name) || name.parse::<Hash>().is_ok_and(|hash| !needed.contains(&hash)),
+            };
+            unused.extend(self.listed::<_, Vec<_>>(kind, |name| is_unused(name).then(|| self.name(kind, name)))?);
+        }
+        let delete = |name: String| {
+            let objects = self.objects.clone();
+            move || objects.storage.delete(&name)
+        };
+        in_order(unused.into_iter().map(delete), progress).collect()
+    }
+}
+
+/// Returns a limit for content of this length after compression and encryption.
+pub(crate) fn stored_bytes_max(bytes_max: u64) -> u64 {
+    bytes_max + bytes_max / 64 + 4096
+}
+
+/// Returns the point whose manifest has this name.
+pub(crate) fn point_of(name: &str) -> Option<PointId> {
+    name.strip_suffix(".json")?.parse().ok()
+}

@@ -1,0 +1,202 @@
+//! Writes a point: its new chunks, then its list, then its manifest. An interruption leaves only chunks, which the next
+//! attempt does not send again.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use blake3::Hash;
+use blixard_core::{BlobHash, Mebibytes, PointVolume};
+use blixard_hypervisor::{CHUNK_BYTES, Piece};
+
+use crate::chunk_list::{CHUNKS_MAX, ChunkList, DISK, ListedFile, VARIABLES, disk_name};
+use crate::store::{CHUNKS, DAMAGED, POINTS};
+use crate::workers::Workers;
+use crate::{ImageFile, PointManifest, Progress, VmStore, context, is_damage};
+
+/// Receiver of the pieces of a point.
+pub type Sink<'a> = &'a mut dyn FnMut(Piece) -> io::Result<()>;
+
+/// A chunk that is stored: its file, its number, its hash, and the bytes that it has added.
+type StoredChunk = (String, u64, Hash, u64);
+
+struct Writer<'a> {
+    store: &'a VmStore,
+    progress: &'a Progress,
+    workers: Workers<StoredChunk>,
+    /// Chunks that the store has intact, or that a worker is writing.
+    present: Arc<Mutex<HashSet<Hash>>>,
+    /// Files of the newest point whose chunks are all present.
+    base: ChunkList,
+    list: ChunkList,
+    /// Name of the disk whose chunks arrive.
+    disk: String,
+    added_bytes: u64,
+}
+
+impl VmStore {
+    /// Writes a point with the files of its image.
+    ///
+    /// `read` passes the pieces to its sink, and returns the manifest. It gets the mark of the newest point for each disk
+    /// that is intact there. It may then leave out the chunks that have not changed since.
+    ///
+    /// # Errors
+    /// When `read` or the storage fails. The point does not exist then, unless only the last flush has failed.
+    pub fn write(
+        &self,
+        image: &[(ImageFile, PathBuf)],
+        progress: &Progress,
+        read: impl FnOnce(BTreeMap<Option<String>, String>, Sink<'_>) -> io::Result<PointManifest>,
+    ) -> io::Result<PointManifest> {
+        let marked: HashSet<Hash> = self.listed(DAMAGED, |name| name.parse::<Hash>().ok())?;
+        let present: HashSet<Hash> =
+            self.listed(CHUNKS, |name| name.parse::<Hash>().ok().filter(|hash| !marked.contains(hash)))?;
+        let newest = self.manifests(progress)?.into_iter().next();
+        let mut base = match newest.as_ref().map(|newest| self.chunk_list(newest)) {
+            Some(Err(error)) if !is_damage(&error) => return Err(error),
+            list => list.and_then(Result::ok).unwrap_or_default(),
+        };
+        base.0.retain(|_, file| file.hashes().all(|hash| present.contains(&hash)));
+        let mark_of =
+            |(volume, _): (Option<&str>, _)| Some((volume.map(str::to_owned), newest.as_ref()?.mark.to_string()));
+        let since = base.disks().filter_map(mark_of).collect();
+
+        let (workers, present) = (Workers::new(progress), Arc::new(Mutex::new(present)));
+        let mut writer = Writer {
+            store: self,
+            progress,
+            workers,
+            present,
+            base,
+            list: ChunkList::default(),
+            disk: DISK.to_owned(),
+            added_bytes: 0,
+        };
+        // The image comes first, because a running guest's writes take extra space while its point is read.
+        for (file, path) in image {
+            writer.add_image_file(file, path)?;
+        }
+        let manifest = read(since, &mut |piece| writer.add_piece(piece))?;
+        writer.finish(manifest, &marked)
+    }
+}
+
+impl Writer<'_> {
+    fn add_image_file(&mut self, image: &ImageFile, path: &Path) -> io::Result<()> {
+        let ImageFile { name, part } = *image;
+        if let Some(file) = self.base.0.remove(name) {
+            self.list.0.insert(name.to_owned(), file);
+            return Ok(());
+        }
+
+        self.list.0.insert(name.to_owned(), ListedFile { bytes: part.bytes, ..ListedFile::default() });
+        self.progress.expect(part.bytes);
+        let (mut file, mut hasher) = (File::open(path).map_err(context("open the image"))?, blake3::Hasher::new());
+        for number in 0..part.bytes.div_ceil(CHUNK_BYTES) {
+            let mut content = vec![0; CHUNK_BYTES.min(part.bytes - number * CHUNK_BYTES) as usize];
+            file.read_exact(&mut content).map_err(context("read the image"))?;
+            hasher.update(&content);
+            self.progress.advance(content.len() as u64)?;
+            self.add_chunk(name, number, content)?;
+        }
+        if hasher.finalize() != part.hash.0 {
+            return Err(io::Error::other("the node's copy of the image is damaged: run `blixard image verify`"));
+        }
+        Ok(())
+    }
+
+    fn add_piece(&mut self, piece: Piece) -> io::Result<()> {
+        self.progress.count(&piece)?;
+        match piece {
+            Piece::Variables(content) => {
+                self.file(VARIABLES).bytes = content.len() as u64;
+                if content.is_empty() { Ok(()) } else { self.add_chunk(VARIABLES, 0, content) }
+            }
+            Piece::Disk { volume, bytes, chunks, is_incremental } => {
+                let name = disk_name(volume.as_deref());
+                let earlier = self.base.0.remove(&name).filter(|earlier| earlier.bytes <= bytes);
+                let earlier = if is_incremental { earlier } else { Some(ListedFile::default()) };
+                *self.file(&name) =
+                    ListedFile { bytes, ..earlier.ok_or_else(|| io::Error::other("the changes have no base"))? };
+                self.disk = name;
+                check_size(chunks)
+            }
+            Piece::Data(number, content) => self.add_chunk(&self.disk.clone(), number, content),
+            Piece::Zeros(number) => {
+                self.file(&self.disk.clone()).chunks.insert(number, None);
+                Ok(())
+            }
+            _ => Err(io::Error::other("the point has an unknown piece")),
+        }
+    }
+
+    fn file(&mut self, name: &str) -> &mut ListedFile {
+        self.list.0.entry(name.to_owned()).or_default()
+    }
+
+    fn add_chunk(&mut self, file: &str, number: u64, content: Vec<u8>) -> io::Result<()> {
+        if self.workers.is_full() {
+            self.record_next()?;
+        }
+        let (store, present, file) = (self.store.clone(), self.present.clone(), file.to_owned());
+        self.workers.push(move || {
+            let hash = store.objects.codec.hash(&content);
+            let is_new = present.lock().unwrap_or_else(PoisonError::into_inner).insert(hash);
+            let bytes = if is_new { store.put(&store.name(CHUNKS, hash), &content)? } else { 0 };
+            Ok((file, number, hash, bytes))
+        })
+    }
+
+    /// Waits for the oldest chunk. Returns false if none is in progress.
+    fn record_next(&mut self) -> io::Result<bool> {
+        let Some((file, number, hash, bytes)) = self.workers.pop()? else { return Ok(false) };
+        self.file(&file).chunks.insert(number, Some(hash));
+        self.added_bytes += bytes;
+        Ok(true)
+    }
+
+    fn finish(mut self, mut manifest: PointManifest, marked: &HashSet<Hash>) -> io::Result<PointManifest> {
+        while self.record_next()? {}
+        let Self { store, list, added_bytes, progress, .. } = self;
+        let (storage, id) = (&store.objects.storage, manifest.point.id);
+        let disk = list.0.get(DISK).ok_or_else(|| io::Error::other("the point has no disk"))?;
+        check_size(list.0.values().map(|file| file.chunks.len() as u64).sum())?;
+
+        storage.sync(&store.prefix(CHUNKS))?;
+        let mut missing: HashSet<Hash> = list.hashes().collect();
+        let repaired: Vec<Hash> = marked.intersection(&missing).copied().collect();
+        storage
+            .list(&store.prefix(CHUNKS), &mut |name| drop(name.parse::<Hash>().map(|hash| missing.remove(&hash))))?;
+        if !missing.is_empty() {
+            return Err(io::Error::other(format!("the storage has lost {} of the chunks", missing.len())));
+        }
+        repaired.into_iter().try_for_each(|hash| storage.delete(&store.name(DAMAGED, hash)))?;
+
+        let text = list.text();
+        manifest.list_hash = BlobHash(store.objects.codec.hash(text.as_bytes()).into());
+        manifest.point.added_bytes =
+            added_bytes + store.put(&store.name(POINTS, format!("{id}.list")), text.as_bytes())?;
+        manifest.point.disk_bytes = disk.bytes;
+        manifest.point.data_bytes =
+            list.disks().map(|(_, it)| it.bytes.min(it.hashes().count() as u64 * CHUNK_BYTES)).sum();
+        for (serial, volume) in list.disks().filter_map(|(volume, file)| Some((volume?, file))) {
+            let size = Mebibytes(volume.bytes.div_ceil(1 << 20));
+            manifest.point.volumes.push(PointVolume::new(serial.parse().map_err(io::Error::other)?, size));
+        }
+        storage.sync(&store.prefix(POINTS))?;
+
+        progress.advance(0)?;
+        store.put(&store.name(POINTS, format!("{id}.json")), &serde_json::to_vec(&manifest)?)?;
+        storage.sync(&store.prefix(POINTS))?;
+        Ok(manifest)
+    }
+}
+
+fn check_size(chunks: u64) -> io::Result<()> {
+    if chunks <= CHUNKS_MAX {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("the VM has {chunks} MiB of data, and a point holds at most {CHUNKS_MAX} MiB")))
+}

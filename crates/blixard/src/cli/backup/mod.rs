@@ -1,0 +1,358 @@
+//! `blixard backup`: makes, lists, verifies and restores backups of VMs.
+
+mod local;
+mod location;
+mod target;
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::bail;
+use blixard_api::{BackupFilter, Client, CreateBackup, PointsView, RestoreBackup};
+use blixard_core::{Backup, PointId, TargetName, VmName};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+
+use super::confirmation::Confirmation;
+use super::connect::NodeAddress;
+use super::jobs::{JobArgs, ProgressBar};
+use super::output::{self, Output, Table};
+use super::vm::snapshot::point_text;
+use crate::failure::{Exit, Failure};
+use location::Access;
+
+/// Commands of `blixard backup`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Add, list and remove the buckets and folders that store backups.
+    #[command(subcommand)]
+    Target(target::Verb),
+    /// Make a backup of a VM now. It stays until it is deleted. `blixard vm set --backup` schedules backups.
+    #[command(after_help = "Examples:
+  blixard backup create db
+  blixard backup create db --target offsite")]
+    Create {
+        /// The name of the vm.
+        #[arg(value_name = "NAME")]
+        vm: VmName,
+        /// Write to this target. Default: that of the VM's schedule, else the only one.
+        #[arg(long, value_name = "TARGET")]
+        target: Option<TargetName>,
+        #[command(flatten)]
+        job: JobArgs,
+    },
+    /// List backups, also those of VMs and clusters that no longer exist.
+    #[command(after_help = "Examples:
+  blixard backup list
+  blixard backup list db --target offsite
+  blixard backup list --from /mnt/backups --key-file blixard-nas.key      without a cluster")]
+    List(Survey),
+    /// Read all content of backups, and compare its hashes. The next backup writes damaged parts again.
+    #[command(after_help = "Examples:
+  blixard backup verify
+  blixard backup verify db
+
+The exit code is 13 if a backup is damaged.")]
+    Verify(Survey),
+    /// Replace the disk of a stopped VM by a backup, or create the VM if it is missing.
+    #[command(after_help = "Examples:
+  blixard backup restore db                         the newest backup of db
+  blixard backup restore 6a1f0c9d2e4b8a37
+  blixard backup restore db --name db-yesterday     as a copy beside db")]
+    Restore(Restore),
+    /// Write a backup as plain files, without a cluster: its disk as qcow2, and all else that the VM boots from.
+    #[command(after_help = "Examples:
+  blixard backup extract db ./db --from /mnt/backups --key-file blixard-nas.key
+  blixard backup extract 6a1f0c9d2e4b8a37 ./db --from s3://bucket/path --key-file saved.key")]
+    Extract {
+        /// The id of a backup, or the name of a VM for its newest one.
+        #[arg(value_name = "BACKUP|VM")]
+        backup: Wanted,
+        /// The folder to create.
+        #[arg(value_name = "FOLDER")]
+        folder: PathBuf,
+        /// Read this bucket (s3://BUCKET/PATH) or folder.
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+        #[command(flatten)]
+        access: Access,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete a backup, and free the space that no other one needs.
+    #[command(after_help = "Examples:
+  blixard backup delete 6a1f0c9d2e4b8a37")]
+    Delete(Delete),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Survey {
+    /// The id of one backup, or the name of a VM. Default: all.
+    #[arg(value_name = "BACKUP|VM")]
+    backup: Option<Wanted>,
+    /// Use only this target. Default: all.
+    #[arg(long, value_name = "TARGET", conflicts_with = "from")]
+    target: Option<TargetName>,
+    /// Read this bucket (s3://BUCKET/PATH) or folder from this host, without a cluster.
+    #[arg(long, value_name = "LOCATION")]
+    from: Option<String>,
+    #[command(flatten)]
+    access: Access,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Restore {
+    /// The id of a backup, or the name of a VM for its newest one.
+    #[arg(value_name = "BACKUP|VM")]
+    backup: Wanted,
+    /// Create a new VM with this name, and leave an existing one as it is.
+    #[arg(long, value_name = "NEW_NAME")]
+    name: Option<VmName>,
+    /// Use only this target. Default: all.
+    #[arg(long, value_name = "TARGET")]
+    target: Option<TargetName>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Delete {
+    /// The id of the backup.
+    #[arg(value_name = "BACKUP")]
+    backup: PointId,
+    /// Use only this target. Default: all.
+    #[arg(long, value_name = "TARGET")]
+    target: Option<TargetName>,
+    /// Delete a backup of another cluster, which must no longer make backups of that VM.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Backups that an argument names.
+#[derive(Debug, Clone)]
+pub(super) enum Wanted {
+    Backup(PointId),
+    Vm(VmName),
+}
+
+impl FromStr for Wanted {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let expected =
+            |_| "expected the id of a backup or the name of a VM, as `blixard backup list` shows them".to_owned();
+        text.parse().map(Self::Backup).or_else(|_| text.parse().map(Self::Vm).map_err(expected))
+    }
+}
+
+impl Wanted {
+    fn filter(&self) -> BackupFilter {
+        let mut filter = BackupFilter::default();
+        match self {
+            Self::Backup(id) => filter.backup = Some(*id),
+            Self::Vm(name) => filter.vm = Some(name.clone()),
+        }
+        filter
+    }
+
+    fn not_found(&self) -> Failure {
+        let what = match self {
+            Self::Backup(id) => format!("backup {id}"),
+            Self::Vm(name) => format!("backup of a VM named {name}"),
+        };
+        Failure::new(Exit::NotFound, format!("there is no {what}")).next_step("see `blixard backup list`")
+    }
+
+    /// Returns the newest of the backups that were found for this argument.
+    fn newest(&self, mut found: Vec<Listed>) -> anyhow::Result<Listed> {
+        // The time of such a backup is unknown, so an older one must not be taken for the newest.
+        if let (Self::Vm(_), Some(damaged)) = (self, found.iter().find(|listed| listed.backup.damage.is_some())) {
+            let failure =
+                Failure::new(Exit::Damaged, format!("backup {} is damaged, and may be the newest", damaged.backup.id));
+            bail!(failure.next_step("choose a backup from `blixard backup list` by its id"));
+        }
+        Ok(found.pop().ok_or_else(|| self.not_found())?)
+    }
+}
+
+/// A backup, and the target of the cluster that has it.
+#[derive(Debug, Serialize)]
+struct Listed {
+    target: Option<TargetName>,
+    #[serde(flatten)]
+    backup: Backup,
+}
+
+/// Returns backups with their target, the oldest first.
+fn sorted(backups: impl IntoIterator<Item = (Option<TargetName>, Backup)>) -> Vec<Listed> {
+    let mut listed: Vec<Listed> = backups.into_iter().map(|(target, backup)| Listed { target, backup }).collect();
+    listed.sort_by_key(|listed| listed.backup.point.as_ref().map(|point| point.created_at));
+    listed
+}
+
+/// Runs `blixard backup`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    match verb {
+        Verb::Target(verb) => node.ask(async |client| target::run(client, verb).await).await,
+        Verb::Create { vm, target, job } => node.ask(async |client| create(client, &vm, target, job).await).await,
+        Verb::List(arguments) => survey(&node, arguments, false).await,
+        Verb::Verify(arguments) => survey(&node, arguments, true).await,
+        Verb::Restore(arguments) => node.ask(async |client| restore(client, arguments).await).await,
+        Verb::Delete(arguments) => node.ask(async |client| delete(client, arguments).await).await,
+        Verb::Extract { backup, folder, from, access, output } => {
+            let target = access.local_target(&from)?;
+            let found = local::survey(target.clone(), &backup.filter(), false).await?;
+            let backup = backup.newest(sorted(found.into_iter().map(|backup| (None, backup))))?.backup;
+            let files = local::extract(target, backup.id, &folder).await?;
+
+            let files: Vec<String> = files.iter().map(|path| path.display().to_string()).collect();
+            let text = format!("{}: wrote {}\n", described(&backup), output::clean(&files.join(", ")));
+            output.show(&serde_json::json!({ "backup": backup, "files": files }), |_| text, |_| files.clone())
+        }
+    }
+}
+
+fn described(backup: &Backup) -> String {
+    let details = backup
+        .vm
+        .as_ref()
+        .zip(backup.point.as_ref())
+        .map(|(vm, point)| format!(" of vm {vm} ({} old)", output::age(point.created_at)));
+    format!("backup {}{}", backup.id, details.unwrap_or_default())
+}
+
+async fn create(client: &Client, vm: &VmName, target: Option<TargetName>, args: JobArgs) -> anyhow::Result<()> {
+    let mut request = CreateBackup::default();
+    request.target = target;
+    let job = client.create_backup(vm, &request).await?;
+    let made = |points: PointsView| {
+        let last = points.last_backup.filter(|last| last.point.id == job.job);
+        let details = last.as_ref().map(|last| format!(" on {}{}", last.target, point_text(&last.point)));
+        (last, format!("vm {vm}: backup {} is complete{}", job.job, details.unwrap_or_default()))
+    };
+    args.finish(client, &job, "backup", made).await
+}
+
+/// Lists backups on one target or on all.
+async fn find(
+    client: &Client,
+    target: Option<TargetName>,
+    filter: &BackupFilter,
+    verifies: bool,
+) -> anyhow::Result<Vec<Listed>> {
+    let targets = match target {
+        Some(target) => vec![target],
+        None => client.targets().await?.into_iter().map(|target| target.name).collect(),
+    };
+    if targets.is_empty() {
+        let failure = Failure::new(Exit::NotFound, "the cluster has no target for backups");
+        bail!(failure.next_step("add one with `blixard backup target add`"));
+    }
+
+    let mut found = Vec::new();
+    for target in targets {
+        let backups = if verifies {
+            let bar = ProgressBar::start(target.as_str());
+            client.verify_backups(&target, filter, &|progress| bar.show(progress)).await?
+        } else {
+            client.backups(&target, filter).await?
+        };
+        found.extend(backups.into_iter().map(|backup| (Some(target.clone()), backup)));
+    }
+    Ok(sorted(found))
+}
+
+async fn survey(node: &NodeAddress, arguments: Survey, verifies: bool) -> anyhow::Result<()> {
+    let Survey { backup: wanted, target, from, access, output } = arguments;
+    let filter = wanted.as_ref().map(Wanted::filter).unwrap_or_default();
+    let found = match from {
+        Some(location) => {
+            let found = local::survey(access.local_target(&location)?, &filter, verifies).await?;
+            sorted(found.into_iter().map(|backup| (None, backup)))
+        }
+        None if access.is_given() => bail!(Failure::usage("--endpoint, --region and --key-file need --from")),
+        None => node.ask(async |client| find(client, target, &filter, verifies).await).await?,
+    };
+    if let Some(wanted) = wanted.filter(|_| verifies && found.is_empty()) {
+        bail!(wanted.not_found());
+    }
+
+    output.show(
+        &found,
+        |found| table(found, verifies),
+        |found| found.iter().map(|listed| listed.backup.id).collect(),
+    )?;
+    let damaged = found.iter().filter(|listed| listed.backup.damage.is_some()).count();
+    if verifies && damaged > 0 {
+        let failure = Failure::new(Exit::Damaged, format!("damaged: {damaged} of {} backups", found.len()));
+        bail!(failure.next_step("`blixard backup create` writes again the parts that the VM still has"));
+    }
+    Ok(())
+}
+
+fn table(found: &[Listed], is_verified: bool) -> String {
+    let mut table = Table::new(&["ID", "VM", "TARGET", "TIME", "KIND", "GUEST", "DATA", "ADDED", "STATE"]);
+    table.may_drop(&["GUEST", "ADDED", "KIND", "DATA"]);
+    for Listed { target, backup } in found {
+        let time = backup
+            .point
+            .as_ref()
+            .map(|point| humantime::format_rfc3339_seconds(blixard_node::system_time(point.created_at)));
+        let kind = backup.point.as_ref().map(|_| if backup.is_scheduled { "scheduled" } else { "manual" });
+        let state = backup.damage.as_deref().unwrap_or(if is_verified { "verified" } else { "complete" });
+        table.row([
+            &backup.id,
+            &output::list(&backup.vm),
+            &output::list(target),
+            &output::list(time),
+            &output::list(kind),
+            &output::list(backup.point.as_ref().map(|point| point.consistency)),
+            &output::list(backup.point.as_ref().map(|point| output::bytes(point.data_bytes))),
+            &output::list(backup.point.as_ref().map(|point| output::bytes(point.added_bytes))),
+            &state,
+        ]);
+    }
+    table.render()
+}
+
+/// Finds one backup on the targets of the cluster.
+async fn choose(client: &Client, wanted: &Wanted, target: Option<TargetName>) -> anyhow::Result<(TargetName, Backup)> {
+    let Listed { target, backup } = wanted.newest(find(client, target, &wanted.filter(), false).await?)?;
+    Ok((target.ok_or_else(|| wanted.not_found())?, backup))
+}
+
+async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
+    let Restore { backup, name, target, confirmation, job: args } = arguments;
+    let (target, backup) = choose(client, &backup, target).await?;
+    let what = described(&backup);
+    if let Some(vm) = client.vms(false).await?.into_iter().find(|vm| vm.id == backup.vm_id && name.is_none()) {
+        confirmation.ask(&format!("This replaces the disk of VM {} by {what}. Restore?", vm.name)).await?;
+    }
+
+    let bar = ProgressBar::start("image");
+    client.import_backup_image(&target, backup.id, &|progress| bar.show(progress)).await?;
+    drop(bar);
+    let mut request = RestoreBackup::default();
+    request.name = name;
+    let job = client.restore_backup(&target, backup.id, &request).await?;
+    let text = format!("vm {0} has the disk of {what}; `blixard vm start {0}` starts it", job.vm);
+    args.finish(client, &job, "restore", |_| (Some(backup), text)).await
+}
+
+async fn delete(client: &Client, arguments: Delete) -> anyhow::Result<()> {
+    let Delete { backup: id, target, force, confirmation, output } = arguments;
+    let (target, backup) = choose(client, &Wanted::Backup(id), target).await?;
+    confirmation.ask(&format!("This erases {}. Delete?", described(&backup))).await?;
+    if let Some(job) = client.delete_backup(&target, id, force).await? {
+        super::jobs::wait(client, &job, "deletion").await?;
+    }
+    output.show(&serde_json::json!({ "deleted": id }), |_| format!("backup {id} is deleted\n"), |_| vec![id])
+}

@@ -1,0 +1,332 @@
+//! `blixard volume`: disks for data that outlive the VMs which use them.
+
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use blixard_api::{Client, ClientError, FaultKind, PutDefinition, PutVolume, ReplicaView, VolumeState, VolumeView};
+use blixard_core::{GroupName, Mebibytes, VmDefinition, VmName, VmPhase, VolumeName};
+use clap::{ArgGroup, Args, Subcommand};
+use serde::Serialize;
+
+use super::confirmation::Confirmation;
+use super::connect::NodeAddress;
+use super::disk_export::until_interrupted;
+use super::jobs::ProgressBar;
+use super::output::{self, Output, Table};
+use super::replicas::{self, FailoverArgs};
+use super::values;
+use super::vm::Waiting;
+use crate::failure::{Exit, Failure};
+
+/// Interval at which the state of a volume is checked.
+const POLL: Duration = Duration::from_millis(100);
+/// Tries to change the definition of a VM that another client changes at the same time.
+const TRIES_MAX: u32 = 5;
+
+/// Commands of `blixard volume`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Create an empty volume. It gets the node of the first VM that has it.
+    #[command(after_help = "Examples:
+  blixard volume create data --size 100G
+  blixard volume create data --size 100G --replicas 1")]
+    Create {
+        #[command(flatten)]
+        volume: Named,
+        /// The size, such as 100G.
+        #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
+        size: u64,
+        /// Keep this many copies on other nodes, also while no VM has the volume.
+        #[arg(long, value_name = "N", value_parser = values::replicas)]
+        replicas: Option<u8>,
+    },
+    /// List the volumes.
+    #[command(after_help = "Examples:
+  blixard volume list")]
+    List(Output),
+    /// Show a volume, and the age of its replicas.
+    #[command(after_help = "Examples:
+  blixard volume status data")]
+    Status(Named),
+    /// Give a volume to a running or stopped VM. A volume of another node is moved first.
+    #[command(after_help = "Examples:
+  blixard volume attach data db
+
+A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
+    Attach {
+        #[command(flatten)]
+        volume: Named,
+        /// The name of the VM.
+        #[arg(value_name = "VM")]
+        vm: VmName,
+        #[command(flatten)]
+        waiting: Waiting,
+    },
+    /// Take a volume from its VM. Its data stays.
+    #[command(after_help = "Examples:
+  blixard volume detach data")]
+    Detach {
+        #[command(flatten)]
+        volume: Named,
+        /// Detach it even if the guest may have it mounted. Data that the guest has not written is lost.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        waiting: Waiting,
+    },
+    /// Grow a volume, also while a guest uses it, or change the number of its replicas.
+    #[command(visible_alias = "grow", group(ArgGroup::new("change").required(true).multiple(true)), after_help = "Examples:
+  blixard volume grow data --size 200G
+  blixard volume set data --replicas 1")]
+    Set {
+        #[command(flatten)]
+        volume: Named,
+        /// The new size. A volume cannot shrink.
+        #[arg(long, value_name = "SIZE", value_parser = values::mebibytes, group = "change")]
+        size: Option<u64>,
+        /// Keep this many copies on other nodes, also while no VM has the volume.
+        #[arg(long, value_name = "N", value_parser = values::replicas, group = "change")]
+        replicas: Option<u8>,
+    },
+    /// Delete a volume that no VM has, with its replicas.
+    #[command(after_help = "Examples:
+  blixard volume delete data")]
+    Delete {
+        #[command(flatten)]
+        volume: Named,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Replace a detached volume whose node is lost by one of its replicas.
+    #[command(after_help = "Examples:
+  blixard volume failover data")]
+    Failover {
+        #[command(flatten)]
+        volume: Named,
+        #[command(flatten)]
+        failover: FailoverArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Named {
+    /// The name of the volume.
+    #[arg(value_name = "VOLUME")]
+    name: VolumeName,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Named {
+    fn show(&self, view: &VolumeView, text: &str) -> anyhow::Result<()> {
+        self.output.show(view, |_| format!("volume {} {text}\n", self.name), |_| vec![&self.name])
+    }
+
+    fn group(&self) -> GroupName {
+        GroupName::Volume(self.name.clone())
+    }
+}
+
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::Create { volume, size, replicas } => {
+            let view = put(client, &volume.name, Some(size), replicas, true).await?;
+            volume.show(&view, &format!("is created; `blixard volume attach {} VM` gives it to a VM", volume.name))
+        }
+        Verb::List(output) => output.show(
+            &client.volumes().await?,
+            |all| table(all),
+            |all| all.iter().map(|it| it.name.clone()).collect(),
+        ),
+        Verb::Status(volume) => status(client, &volume).await,
+        Verb::Attach { volume, vm, waiting } => attach(client, &volume, &vm, waiting).await,
+        Verb::Detach { volume, force, waiting } => detach(client, &volume, force, waiting).await,
+        Verb::Set { volume, size, replicas } => {
+            let view = put(client, &volume.name, size, replicas, false).await?;
+            let later = if size.is_some() { update_guest(client, &view).await? } else { String::new() };
+            let (size, replicas) = (output::mebibytes(view.size_mib), view.replicas);
+            volume.show(&view, &format!("has {size}, replicas: {replicas}{later}"))
+        }
+        Verb::Delete { volume, confirmation } => {
+            let view = client.volume(&volume.name).await?;
+            if view.vm.is_none() {
+                let (size, age) = (output::mebibytes(view.size_mib), output::age(view.created_at));
+                confirmation.ask(&format!("This erases volume {} ({size}, {age} old). Delete?", view.name)).await?;
+            }
+            client.delete_volume(&volume.name).await?;
+            volume.show(&view, "is deleted")
+        }
+        Verb::Failover { volume, failover } => {
+            let to = failover.fail_over(client, &volume.group()).await?.to;
+            volume.show(&client.volume(&volume.name).await?, &format!("is on node {to}"))
+        }
+    })
+    .await
+}
+
+async fn put(
+    client: &Client,
+    name: &VolumeName,
+    size_mib: Option<u64>,
+    replicas: Option<u8>,
+    only_new: bool,
+) -> Result<VolumeView, ClientError> {
+    let mut request = PutVolume::default();
+    (request.size, request.replicas, request.only_new) = (size_mib.map(Mebibytes), replicas, only_new);
+    client.put_volume(name, &request).await
+}
+
+fn table(volumes: &[VolumeView]) -> String {
+    let mut table = Table::new(&["NAME", "STATE", "SIZE", "VM", "NODE", "AGE", "REPLICAS"]);
+    for view in volumes {
+        let (size, age) = (output::mebibytes(view.size_mib), output::age(view.created_at));
+        let copies = output::list(Some(replicas::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()));
+        table.row([&view.name, &view.state, &size, &output::list(&view.vm), &output::list(view.node), &age, &copies]);
+    }
+    table.render()
+}
+
+/// A volume, and what the nodes know of its replicas now.
+#[derive(Serialize)]
+struct Status {
+    #[serde(flatten)]
+    volume: VolumeView,
+    replica_status: Vec<ReplicaView>,
+}
+
+async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
+    let status =
+        Status { volume: client.volume(&named.name).await?, replica_status: client.replicas(&named.group()).await? };
+    let text = |Status { volume, replica_status }: &Status| {
+        let mut table = Table::of_pairs();
+        table.row([&"name", &volume.name]);
+        table.row([&"id", &volume.id]);
+        table.row([&"serial", &volume.serial]);
+        table.row([&"state", &volume.state]);
+        table.row([&"size", &output::mebibytes(volume.size_mib)]);
+        table.row([&"vm", &output::list(&volume.vm)]);
+        table.row([&"node", &output::list(volume.node)]);
+        table.row([&"replicas", &volume.replicas]);
+        replicas::add_rows(&mut table, replica_status);
+        table.row([&"created", &format!("{} ago", output::age(volume.created_at))]);
+        table.render()
+    };
+    named.output.show(&status, text, |_| vec![&named.name])
+}
+
+/// Changes the definition of a VM, without overwriting a change of another client.
+async fn edit(client: &Client, vm: &VmName, change: impl Fn(&mut VmDefinition)) -> Result<(), ClientError> {
+    let (mut read, mut tries) = (client.definition(vm).await?, 1);
+    loop {
+        let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
+        change(&mut request.definition);
+        let error = match client.put_definition(vm, &request).await {
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict && tries < TRIES_MAX => fault,
+            written => return written.map(drop),
+        };
+        let again = client.definition(vm).await?;
+        if again.id != read.id || again.revision == read.revision {
+            return Err(error.into());
+        }
+        (read, tries) = (again, tries + 1);
+    }
+}
+
+/// Has the running guest of a volume take it in its present size. Returns the end of a line if that has failed.
+async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<String> {
+    let Some(vm) = volume.vm.as_ref().filter(|_| volume.state == VolumeState::Attached) else {
+        return Ok(String::new());
+    };
+    if client.vm(vm).await?.phase != VmPhase::Running.word() {
+        return Ok(String::new());
+    }
+    let failure = client.adjust_vm(vm).await.err();
+    Ok(failure
+        .map(|error| format!("; its guest does not have that yet: {}", output::clean(&error.to_string())))
+        .unwrap_or_default())
+}
+
+async fn attach(client: &Client, volume: &Named, vm: &VmName, waiting: Waiting) -> anyhow::Result<()> {
+    let name = &volume.name;
+    edit(client, vm, |definition| {
+        definition.volumes.extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)))
+    })
+    .await?;
+    if client.vm(vm).await?.node.is_none() {
+        return volume.show(&client.volume(name).await?, &format!("belongs to VM {vm}, which has no node yet"));
+    }
+
+    let view =
+        wait(client, volume, waiting, |view| !matches!(view.state, VolumeState::Attaching | VolumeState::Moving))
+            .await?;
+    if view.state == VolumeState::Lost {
+        let failure = Failure::new(Exit::WaitFailed, format!("the node of volume {name} was removed"));
+        bail!(failure.next_step(format!("run `blixard volume failover {name}`, or detach it")));
+    }
+    let later = update_guest(client, &view).await?;
+    volume.show(&view, &format!("is {}: VM {vm}, serial number {}{later}", view.state, view.serial))
+}
+
+async fn detach(client: &Client, volume: &Named, force: bool, waiting: Waiting) -> anyhow::Result<()> {
+    let (name, before) = (&volume.name, client.volume(&volume.name).await?);
+    let Some(vm) = &before.vm else { return volume.show(&before, "is detached") };
+    let is_in_guest = matches!(before.state, VolumeState::Attached | VolumeState::Detaching);
+    if is_in_guest && !force {
+        let problem = match client.mounts(vm, name).await?.mounts {
+            Some(paths) if paths.is_empty() => None,
+            Some(paths) => Some(format!("has volume {name} mounted at {}", output::clean(&paths.join(", ")))),
+            None => Some(format!("may have volume {name} mounted: no guest agent answers")),
+        };
+        if let Some(problem) = problem {
+            let failure = Failure::new(Exit::Conflict, format!("the guest of VM {vm} {problem}"));
+            bail!(failure.next_step("unmount it or stop the VM; --force detaches it in any case"));
+        }
+    }
+
+    edit(client, vm, |definition| definition.volumes.retain(|listed| listed != name)).await?;
+    if is_in_guest && force {
+        let unplugged = client.unplug(vm, name).await;
+        unplugged.map_err(|error| {
+            anyhow::Error::from(error).context(format!("VM {vm} no longer lists volume {name}, but still has it"))
+        })?;
+    }
+    let view = wait(client, volume, waiting, |view| view.state != VolumeState::Detaching).await?;
+    let copies =
+        if view.replicas == 0 && !before.copies.is_empty() { "; it keeps no replica without `--replicas`" } else { "" };
+    volume.show(&view, &format!("is {}{copies}", view.state))
+}
+
+/// Waits until a volume has a state, unless the user has declined that. A move shows its progress, and has no time limit
+/// while it makes some.
+async fn wait(
+    client: &Client,
+    volume: &Named,
+    waiting: Waiting,
+    is_done: fn(&VolumeView) -> bool,
+) -> anyhow::Result<VolumeView> {
+    let (name, mut bar) = (&volume.name, None);
+    let (mut changed_at, mut last) = (Instant::now(), None);
+    until_interrupted(async {
+        loop {
+            let view = client.volume(name).await?;
+            let Some(limit) = waiting.limit().filter(|_| !is_done(&view)) else { return Ok(view) };
+
+            let replicas =
+                if view.state == VolumeState::Moving { client.replicas(&volume.group()).await? } else { Vec::new() };
+            if let Some(copy) = replicas.iter().find(|replica| replica.bytes_total > 0) {
+                bar.get_or_insert_with(|| ProgressBar::start("moving")).set(copy.bytes_done, copy.bytes_total);
+                if last.replace(copy.bytes_done) != Some(copy.bytes_done) {
+                    changed_at = Instant::now();
+                }
+            }
+            if changed_at.elapsed() > limit.time {
+                let failure = Failure::new(limit.exit, format!("volume {name} is still {}", view.state));
+                bail!(
+                    failure.next_step(format!("it continues: see `blixard volume status {name}` and `blixard doctor`"))
+                );
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await
+}
