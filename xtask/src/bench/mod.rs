@@ -5,6 +5,7 @@
 
 mod access;
 mod away;
+mod backup;
 mod boot;
 mod comparators;
 mod dashboard;
@@ -20,6 +21,7 @@ mod load;
 mod login;
 mod logs;
 mod reach;
+mod replicate;
 mod samples;
 mod scale;
 mod swarm;
@@ -118,6 +120,16 @@ const BENCHES: &[Bench] = &[
         name: "dashboard",
         about: "first paint of the dashboard with 50 nodes and 1,000 vms, and the processor time of an open page",
         run: dashboard::run,
+    },
+    Bench {
+        name: "backup",
+        about: "a first and a second backup of 4 GiB, and a restore, compared with restic and borg",
+        run: backup::run,
+    },
+    Bench {
+        name: "replicate",
+        about: "a guest's writes with and without a replica; its traffic and age",
+        run: replicate::run,
     },
     Bench { name: "logs", about: "the last hour of ten logs of 1 GiB each, compared with grep", run: logs::run },
     Bench {

@@ -13,6 +13,14 @@ pub(super) struct Usage {
     pub(super) memory_mib: f64,
 }
 
+/// Returns the most memory that a running process has had, in MiB.
+pub(super) fn peak_memory_mib(pid: u32) -> Result<f64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).context("read the memory of a process")?;
+    let kib =
+        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse::<f64>().ok());
+    Ok(kib.context("read /proc/PID/status")? / 1024.0)
+}
+
 impl Usage {
     /// Reads the usage of a running process.
     pub(super) fn of(pid: u32) -> Result<Self> {
