@@ -5,6 +5,7 @@
 
 mod first_level;
 mod later_levels;
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -407,5 +408,5 @@ pub(crate) fn any_spec() -> impl Strategy<Value = VmSpec> {
 }
 
 pub(crate) fn change() -> impl Strategy<Value = Change> {
-    prop_oneof![3 => first_level::change(), 1 => later_levels::change()]
+    prop_oneof![7 => first_level::change(), 3 => later_levels::change()]
 }

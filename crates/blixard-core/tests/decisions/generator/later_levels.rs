@@ -28,6 +28,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
             .prop_map(|(id, generation, is_exclusive)| Change::ReportLogin { id, generation, is_exclusive }),
         6 => crate::disks::any_report(),
         14 => crate::points::any_change(),
+        16 => storage::change(),
         3 => (define(), crate::points::any_source())
             .prop_map(|(vm, source)| Change::DefineVmFrom { vm: Box::new(vm), job: crate::points::id(20), source, volumes: Vec::new() }),
         1 => any_vm().prop_map(|id| Change::DeleteVmAt { id, revision: Revision([0; 16]) }),
@@ -69,6 +70,9 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         Change::DeleteVmAt { id, revision } => {
             *id = nearest(&state.vms, *id);
             *revision = state.vms.get(id).map_or(*revision, |vm| state.definition(vm).revision());
+        }
+        Change::SetReplicas { .. } | Change::FailOver(_) | Change::ReportStorage { .. } => {
+            storage::adapt(change, by, state);
         }
         _ => crate::points::adapt(change, by, state),
     }
@@ -116,6 +120,7 @@ fn define() -> impl Strategy<Value = DefineVm> {
             definition.backup = (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
             (definition.placement.node, definition.placement.require) = (spec.node, spec.require);
             (definition.placement.anti_affinity, definition.placement.strategy) = (spec.anti_affinity, spec.strategy);
+            definition.volumes.extend((protect && !start).then(|| crate::storage::name(1)));
             let _ = change.edit(&mut definition);
 
             let mut command = if is_new { DefineVm::create(id, definition) } else { DefineVm::change(id, definition) };
