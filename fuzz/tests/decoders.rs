@@ -11,7 +11,7 @@ use proptest::test_runner::TestRunner;
 
 /// Limits for a corpus, because people read it and every clone contains it. The largest corpus has an example of each
 /// request of the control API.
-const CORPUS_FILES_MAX: usize = 96;
+const CORPUS_FILES_MAX: usize = 160;
 const CORPUS_FILE_BYTES_MAX: usize = 2048;
 /// Number of leading positions of an example that are changed one by one. The bytes after them are similar.
 const CHANGED_BYTES_MAX: usize = 256;
