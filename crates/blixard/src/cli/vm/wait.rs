@@ -18,6 +18,8 @@ use crate::failure::{Exit, Failure};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time for which the answering node may not know a vm that was just created.
 const UNKNOWN_MAX: Duration = Duration::from_secs(5);
+/// Reason that nodes of all releases give for a VM that has no node yet, although one has room.
+const ABOUT_TO_BE_PLACED: &str = "about to be placed";
 
 /// State to wait for.
 #[derive(Debug, Clone, Copy)]
@@ -62,6 +64,7 @@ pub(in crate::cli) fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
     }
     match view.settled() {
         None => WaitOutcome::Wait,
+        Some(Ok(())) if view.node.is_none() && view.reason.as_deref() == Some(ABOUT_TO_BE_PLACED) => WaitOutcome::Wait,
         Some(Ok(())) => WaitOutcome::Done,
         Some(Err(reason)) => WaitOutcome::Failed(reason),
     }
@@ -274,6 +277,17 @@ mod tests {
         assert_eq!(outcome(asked, asked, "failed", 1), WaitOutcome::Done);
         let created = desired(Power::Off, 0);
         assert_eq!(outcome(created, created, "pending", 0), WaitOutcome::Done, "created without a start");
+    }
+
+    #[test]
+    fn a_vm_without_a_start_is_awaited_if_a_node_has_room() {
+        let asked = desired(Power::Off, 0);
+        let outcome = |reason: &str| {
+            let view = VmView { desired: asked, node: None, reason: Some(reason.to_owned()), ..view("pending") };
+            evaluate(Goal::Settled(asked), &view)
+        };
+        assert_eq!(outcome("about to be placed"), WaitOutcome::Wait);
+        assert_eq!(outcome("no node can run it: node 1: is full"), WaitOutcome::Done);
     }
 
     #[test]
