@@ -303,22 +303,26 @@ fn guard_command() -> anyhow::Result<Vec<OsString>> {
 }
 
 fn host_checks(config: &NodeConfig) -> anyhow::Result<HostChecks> {
-    let guard = match config.hypervisor {
-        HypervisorKind::Qemu => Some(guard_command()?),
-        HypervisorKind::Fake => None,
+    let (guard, qemu) = match config.hypervisor {
+        HypervisorKind::Qemu => (Some(guard_command()?), Some(qemu_options(config))),
+        HypervisorKind::Fake => (None, None),
     };
-    Ok(HostChecks { data_dir: config.data_dir.clone(), guard })
+    Ok(HostChecks { data_dir: config.data_dir.clone(), guard, qemu })
+}
+
+fn qemu_options(config: &NodeConfig) -> QemuOptions {
+    let mut options = QemuOptions::default();
+    if let Some(qemu) = &config.qemu {
+        options.qemu.clone_from(qemu);
+    }
+    options
 }
 
 fn driver(config: &NodeConfig, data: &DataDir) -> anyhow::Result<Arc<dyn Driver>> {
     let root = data.join(VMS_DIR);
     Ok(match config.hypervisor {
         HypervisorKind::Qemu => {
-            let mut options = QemuOptions::default();
-            if let Some(qemu) = &config.qemu {
-                options.qemu.clone_from(qemu);
-            }
-            Arc::new(QemuDriver::new(&root, guard_command()?, options).context("set up QEMU")?)
+            Arc::new(QemuDriver::new(&root, guard_command()?, qemu_options(config)).context("set up QEMU")?)
         }
         HypervisorKind::Fake => Arc::new(FakeDriver::new(&root)?),
     })

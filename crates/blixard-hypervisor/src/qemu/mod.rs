@@ -97,6 +97,13 @@ impl Default for QemuOptions {
     }
 }
 
+impl QemuOptions {
+    /// Returns the path of QEMU, or none if it is not installed.
+    pub fn program(&self) -> Option<PathBuf> {
+        find_qemu(&self.qemu, search_path)
+    }
+}
+
 /// Runs vms with QEMU, each under a guard of its own. Only one driver at a time may use a root folder.
 pub struct QemuDriver {
     root: Root,
@@ -152,10 +159,6 @@ impl QemuDriver {
     }
 
     /// Returns the path of this host's QEMU.
-    fn program(&self) -> Option<PathBuf> {
-        find_qemu(&self.options.qemu, search_path)
-    }
-
     fn features(&self, program: &Path) -> io::Result<Features> {
         let mut features = self.features.lock().unwrap_or_else(PoisonError::into_inner);
         let cache = self.root.path().join(FEATURES_CACHE);
@@ -385,7 +388,7 @@ impl Driver for QemuDriver {
     fn capabilities(&self) -> Capabilities {
         // A QEMU that is missing or does not answer counts as able. The launch hits the same error and reports it.
         let is_too_old = |program: &PathBuf| self.features(program).is_ok_and(|features| !features.can_reopen);
-        let lazy_boot = match self.program().filter(is_too_old) {
+        let lazy_boot = match self.options.program().filter(is_too_old) {
             None => Ok(()),
             Some(program) => Err(format!(
                 "{} cannot switch a running guest to another file; QEMU 6.1 and later can",

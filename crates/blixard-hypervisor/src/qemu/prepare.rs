@@ -30,7 +30,7 @@ impl QemuDriver {
         for path in launch.kernel.iter().flat_map(|kernel| std::iter::once(&kernel.path).chain(&kernel.initrd)) {
             File::open(path).map_err(context(format!("open {}", path.display())))?;
         }
-        let program = self.program().ok_or_else(|| {
+        let program = self.options.program().ok_or_else(|| {
             unsuitable(format!("there is no {} on this host; install QEMU", self.options.qemu.display()))
         })?;
         let can_have_cd = launch.kernel.is_none() && launch.lazy_image().is_none() && !launch.disks.is_empty();

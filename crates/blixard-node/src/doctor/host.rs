@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit};
@@ -30,6 +30,8 @@ const OPEN_FILES_LOW: u64 = 4096;
 /// Measured facts about a host.
 #[derive(Debug, Clone)]
 pub(crate) struct Host {
+    /// Name or path of the QEMU that the node should run, if it does not find it.
+    pub(crate) missing_qemu: Option<PathBuf>,
     /// Success if KVM runs guests, or the reason why not. `None` if no real guests are to run.
     pub(crate) kvm: Option<Result<(), String>>,
     /// Success if the resources of VMs can be limited, or the reason why not, with advice. `None` if no real guests are
@@ -49,6 +51,7 @@ impl Host {
     pub(crate) fn probe(data_dir: &Path, guard: Option<&[OsString]>, is_node: bool) -> Self {
         let sizes = blixard_hypervisor::probe(data_dir);
         Self {
+            missing_qemu: None,
             kvm: guard.map(blixard_hypervisor::probe_kvm),
             limits: guard
                 .filter(|_| is_node)
@@ -62,7 +65,15 @@ impl Host {
     /// Returns the findings.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut found = Vec::new();
-        found.extend(self.kvm.as_ref().map(|kvm| match kvm {
+        // This is no failure, because a witness needs no QEMU.
+        found.extend(self.missing_qemu.as_ref().map(|program| {
+            Finding::warning(
+                "qemu",
+                format!("no guest can start here: there is no {} on this host", program.display()),
+                "install QEMU, or correct the setting `qemu`",
+            )
+        }));
+        found.extend(self.kvm.as_ref().filter(|_| self.missing_qemu.is_none()).map(|kvm| match kvm {
             Ok(()) => Finding::ok("kvm", "KVM runs guests"),
             Err(why) => Finding::warning(
                 "kvm",
@@ -170,6 +181,7 @@ mod tests {
 
     fn fine() -> Host {
         Host {
+            missing_qemu: None,
             kvm: Some(Ok(())),
             limits: Some(Ok(())),
             flush: Ok(Duration::from_micros(130)),

@@ -19,6 +19,15 @@ pub(crate) fn finding_about(ran: &CommandResult, about: &str) -> (String, String
 }
 
 #[test]
+fn a_missing_qemu_is_reported() {
+    let cluster = Cluster::start(Plan { environment: &[("BLIXARD_QEMU", "/opt/no/qemu")], ..Plan::qemu(1) });
+    let ran = cluster.run(1, &["doctor", "-o", "json"]);
+    let expected = ("warning".into(), "no guest can start here: there is no /opt/no/qemu on this host".into());
+    assert_eq!(finding_about(&ran, "qemu"), expected);
+    assert!(!ran.stdout.contains("guests are emulated"), "{ran:?}");
+}
+
+#[test]
 fn paths_are_shown_and_blocked_udp_is_reported() {
     let cluster = Cluster::in_lab(Plan::fake(3));
     let ping = cluster.run(3, &["peer", "ping", "1", "-n", "2"]).ends_with(0);

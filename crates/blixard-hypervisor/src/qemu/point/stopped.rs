@@ -37,7 +37,7 @@ pub(super) struct OpenDisk {
 impl OpenDisk {
     /// Opens a qcow2 file in a folder, on top of its base.
     pub(super) fn start(driver: &QemuDriver, folder: &Folder, file: &str, base: Option<&BaseDisk>) -> io::Result<Self> {
-        let program = driver.program().ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
+        let program = driver.options.program().ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
         let (ours, theirs) = UnixStream::pair()?;
         let arguments = [
             ["-machine", "none"],

@@ -26,8 +26,11 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// Runs all health checks of this node.
 pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>, Fault> {
-    let HostChecks { data_dir, guard } = server.inner.host_checks.clone();
-    let host = tasks::blocking(move || Host::probe(&data_dir, guard.as_deref(), true));
+    let HostChecks { data_dir, guard, qemu } = server.inner.host_checks.clone();
+    let host = tasks::blocking(move || {
+        let missing_qemu = qemu.filter(|options| options.program().is_none()).map(|options| options.qemu);
+        Host { missing_qemu, ..Host::probe(&data_dir, guard.as_deref(), true) }
+    });
     let (host, net, group) = tokio::join!(host, probe_network(&server), group(&server));
     let stuck = queue::local_view(&server).transfers.into_iter().filter_map(|queued| {
         let failure = match queued.state {

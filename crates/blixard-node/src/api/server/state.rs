@@ -77,6 +77,8 @@ pub(crate) struct HostChecks {
     pub(crate) data_dir: PathBuf,
     /// Command that starts a guard process; `None` where no real guests run.
     pub(crate) guard: Option<Vec<OsString>>,
+    /// Settings that name QEMU; `None` where no real guests run.
+    pub(crate) qemu: Option<blixard_hypervisor::QemuOptions>,
 }
 
 pub(super) struct Inner {
