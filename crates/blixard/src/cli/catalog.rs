@@ -216,6 +216,7 @@ fn progress(image: &ImageName, pulled: &PullView) -> String {
     match &pulled.failure {
         Some(failure) => format!("pulling {image}: {}; retrying", output::clean(failure)),
         None if pulled.bytes_total == 0 => format!("pulling {image}: searching for sources"),
+        None if pulled.sources == 1 => format!("pulling {image}: {done} of {total} from 1 node"),
         None => format!("pulling {image}: {done} of {total} from {} nodes", pulled.sources),
     }
 }

@@ -34,9 +34,12 @@ pub(super) async fn run(client: &Client, stale: bool, all: bool, output: Output)
     )
 }
 
+fn plural<Count: std::fmt::Display + PartialEq + From<u8>>(count: Count, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1.into() { one } else { many })
+}
+
 /// Describes the settings of the cluster.
 pub(super) fn settings(view: &ClusterView) -> String {
-    let plural = |count: u8, one: &str, many: &str| format!("{count} {}", if count == 1 { one } else { many });
     let voters = plural(view.settings.voters, "voter", "voters");
     format!("{voters} and {} of each image", plural(view.settings.copies, "copy", "copies"))
 }
@@ -51,7 +54,8 @@ fn text(view: &ClusterView, level: &LevelStatus, all: bool) -> String {
     facts.row([&"nodes", &nodes_text(view)]);
     facts.row([&"settings", &settings(view)]);
     let unknown = if view.vms_unknown > 0 { format!(" ({} unknown)", view.vms_unknown) } else { String::new() };
-    facts.row([&"contents", &format!("{} vms{unknown}, {} images", view.vms, view.images)]);
+    let (vms, images) = (plural(view.vms, "vm", "vms"), plural(view.images, "image", "images"));
+    facts.row([&"contents", &format!("{vms}{unknown}, {images}")]);
     facts.row([&"in use", &use_text(view)]);
     facts.row([
         &"state",
