@@ -113,6 +113,14 @@ impl VmStore {
         self.listed(POINTS, point_of)
     }
 
+    /// Returns the ids of the points that may have chunks: also those whose copy or deletion was interrupted.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    pub fn points_with_lists(&self) -> io::Result<Vec<PointId>> {
+        self.listed(POINTS, |name| name.strip_suffix(".list")?.parse::<PointId>().ok())
+    }
+
     /// Reads the manifest of a point.
     ///
     /// # Errors
@@ -191,19 +199,20 @@ impl VmStore {
 
         // An interrupted write leaves a temporary file. The storage may also have files that a person has put there.
         let is_temporary = |name: &str| name.starts_with(".tmp");
-        let mut unused = Vec::new();
+        let delete = |name: String| {
+            let objects = self.objects.clone();
+            move || objects.storage.delete(&name)
+        };
+        // The lists go last, so that they show an interruption.
         for kind in [CHUNKS, DAMAGED, POINTS] {
             let is_unused = |name: &str| match name.strip_suffix(".list") {
                 Some(id) => id.parse().is_ok_and(|id| !points.contains(&id)),
                 None => is_temporary(name) || name.parse::<Hash>().is_ok_and(|hash| !needed.contains(&hash)),
             };
-            unused.extend(self.listed::<_, Vec<_>>(kind, |name| is_unused(name).then(|| self.name(kind, name)))?);
+            let unused: Vec<_> = self.listed(kind, |name| is_unused(name).then(|| self.name(kind, name)))?;
+            in_order(unused.into_iter().map(delete), progress).collect::<io::Result<()>>()?;
         }
-        let delete = |name: String| {
-            let objects = self.objects.clone();
-            move || objects.storage.delete(&name)
-        };
-        in_order(unused.into_iter().map(delete), progress).collect()
+        Ok(())
     }
 }
 

@@ -81,7 +81,11 @@ blixard backup create db
 rm node/filler
 blixard vm snapshot delete db meanwhile
 
-step "the node or QEMU is killed at 30 moments of snapshots, deletions and restores"
+step "the node or QEMU is killed at 30 moments of snapshots, deletions and restores, and a replica follows"
+start_node --id 2 --bind 127.0.0.1:7002 --data-dir replica --peers 127.0.0.1:7001
+blixard vm set db --replicas 1 --rpo 1s
+replica_has_all() { blixard vm status db | grep -q '^replica  .*whole, has all data'; }
+replica_has_no_snapshot() { [ -z "$(find "replica/vms/replicas/$id" -path '*/snapshots/*' -type f)" ]; }
 for round in $(seq 10); do
     delay=0.$(printf %02d $((round * round - 1)))
     interrupt() {
@@ -111,12 +115,17 @@ for round in $(seq 10); do
     interrupt
     mv saved model
     has_disk model db
+    eventually replica_has_all
+    qemu-img compare -q -U -F raw "replica/vms/replicas/$id/disk.qcow2" model
 
     blixard vm start db >/dev/null
     blixard vm snapshot delete db "s$round" --no-wait >/dev/null
     interrupt
     same "$(find "$folder/snapshots" -type f | wc -l)" 0
+    eventually replica_has_no_snapshot
 done
+blixard vm set db --replicas 0
+blixard cluster remove 2 --force
 
 step "many points leave no descriptors and no space behind"
 # QEMU opens descriptors for each device that the guest starts.

@@ -302,15 +302,17 @@ impl Replicas {
         let Some(vm) = wanted.group.vm() else { return Ok(()) };
         let store = VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
         let listed = store.clone();
-        let present = tasks::blocking(move || listed.points()).await??;
-        if present.len() == wanted.snapshots.len() && present.iter().all(|id| wanted.snapshots.contains(id)) {
+        let (present, mut unwanted) =
+            tasks::blocking(move || io::Result::Ok((listed.points()?, listed.points_with_lists()?))).await??;
+        unwanted.extend(&present);
+        unwanted.retain(|id| !wanted.snapshots.contains(id));
+        if unwanted.is_empty() && present.len() == wanted.snapshots.len() {
             return Ok(());
         }
 
         let copy = move |_: &Self, wanted: &Wanted, session: &Session| {
-            let deleted: Vec<PointId> = present.iter().copied().filter(|id| !wanted.snapshots.contains(id)).collect();
-            if !deleted.is_empty() {
-                store.delete(&deleted).and_then(|()| store.free_space(&Progress::new(|| Ok(()))))?;
+            if !unwanted.is_empty() {
+                store.delete(&unwanted).and_then(|()| store.free_space(&Progress::new(|| Ok(()))))?;
             }
             let mut missing = wanted.snapshots.iter().rev().filter(|id| !present.contains(id));
             missing.try_for_each(|id| store.copy_point(*id, &mut |objects, each| session.fetch(vm, objects, each)))

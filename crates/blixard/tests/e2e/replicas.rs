@@ -61,6 +61,7 @@ fn a_vm_and_its_volume_outlive_their_host() {
     guest.run("vm set db --replicas 2 --rpo 2s").ends_with(0);
     guest.await_at_risk(&[0, 0]);
     eventually("the copy of the snapshot", || guest.has_snapshot(1).then_some(()));
+    the_partial_copy_of_a_deleted_snapshot_is_freed(&guest);
     assert!(guest.refusal("vm failover db --yes", 6).contains("node 3 answers"));
     guest.cluster.kill(&[2]);
     guest.write(1, "new");
@@ -185,4 +186,16 @@ fn a_volume_moves_between_nats_over_a_slow_link_with_losses() {
 
     run("volume attach data three");
     check_file(&file(3), &content);
+}
+
+fn the_partial_copy_of_a_deleted_snapshot_is_freed(guest: &Guest) {
+    let copied = files(&guest.cluster.data_dir(1).join("vms/replicas"));
+    let beside = |folder: &str, name: &str| {
+        copied.iter().find(|file| file.to_string_lossy().contains(folder)).unwrap().with_file_name(name)
+    };
+    let partial = [beside("snapshots/chunks", &"ab".repeat(32)), beside("snapshots/points", "0101010101010101.list")];
+    partial.iter().for_each(|file| std::fs::write(file, "partial").unwrap());
+
+    eventually("the end of the partial copy", || partial.iter().all(|file| !file.exists()).then_some(()));
+    assert!(guest.has_snapshot(1));
 }
