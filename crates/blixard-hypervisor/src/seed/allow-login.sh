@@ -1,6 +1,16 @@
-# Removes the obstacles to a first login. cloud-init runs this at each boot, before sshd starts. It acts only at the
-# first boot, so that later choices of the guest's owner stay.
+# Removes the obstacles to a login. cloud-init runs this at each boot, before sshd starts. It acts only on what the
+# first boot finds, so that later choices of the guest's owner stay.
 marker=/var/lib/cloud/instance/blixard-login-allowed
+
+# Arch starts sshd only after a time server has answered, which a firewall may prevent. The guest's clock is already
+# that of its host.
+ends_wait=/var/lib/cloud/instance/blixard-ends-time-wait
+if [ ! -e $marker ] && [ -L /etc/systemd/system/sysinit.target.wants/systemd-time-wait-sync.service ]; then
+    touch $ends_wait
+fi
+if [ -e $ends_wait ]; then
+    mkdir -p /run/systemd/timesync && touch /run/systemd/timesync/synchronized
+fi
 [ ! -e $marker ] || exit 0
 
 # A clone, or an image that was made from a VM, has the authority and the machine id of its original. cloud-init adds
@@ -25,11 +35,5 @@ uses_pam() {
 # allows no password either. A field with a "$" holds a password that its owner has locked.
 if ! uses_pam && grep -q '^root:![^:$]*:' /etc/shadow; then
     sed -i 's/^root:[^:]*:/root:*:/' /etc/shadow
-fi
-
-# Arch starts sshd only after a time server has answered, which a firewall may prevent. The guest's clock is already
-# that of its host.
-if [ -L /etc/systemd/system/sysinit.target.wants/systemd-time-wait-sync.service ]; then
-    mkdir -p /run/systemd/timesync && touch /run/systemd/timesync/synchronized
 fi
 touch $marker
