@@ -2,7 +2,7 @@
 //!
 //! The server may be under the control of a guest, so each length is checked before memory is allocated.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -32,6 +32,7 @@ const DO_NOT_FRAGMENT: u16 = 1 << 2;
 
 const REPLY_IS_LAST: u16 = 1;
 const REPLY_ERROR_FROM: u16 = 1 << 15;
+const REPLY_NONE: u16 = 0;
 const REPLY_DATA: u16 = 1;
 const REPLY_STATUS: u16 = 5;
 
@@ -58,7 +59,7 @@ pub(crate) const READS_AS_ZEROS: u32 = 2;
 
 /// Connection to one export.
 pub(crate) struct Export {
-    stream: UnixStream,
+    stream: BufReader<UnixStream>,
     pub(crate) bytes: u64,
     /// Numbers that the server has given to the contexts.
     context_ids: Vec<[u8; 4]>,
@@ -68,12 +69,12 @@ impl Export {
     pub(crate) fn open(stream: UnixStream, name: &str, bitmap: Option<&str>) -> io::Result<Self> {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        let mut export = Self { stream, bytes: 0, context_ids: Vec::new() };
+        let mut export = Self { stream: BufReader::new(stream), bytes: 0, context_ids: Vec::new() };
         if (&export.take()?, &export.take()?) != (SERVER_MAGIC, OPTION_MAGIC) {
             return Err(invalid("greeting"));
         }
         export.take::<2>()?;
-        export.stream.write_all(&CLIENT_FLAGS.to_be_bytes())?;
+        export.stream.get_mut().write_all(&CLIENT_FLAGS.to_be_bytes())?;
         export.option(OPTION_STRUCTURED_REPLY, &[])?;
 
         let counted = |text: &str| [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
@@ -102,27 +103,38 @@ impl Export {
     }
 
     pub(crate) fn read(&mut self, range: Range<u64>) -> io::Result<Vec<u8>> {
-        let mut content = Vec::with_capacity((range.end - range.start) as usize);
-        for start in range.clone().step_by(READ_BYTES_MAX) {
-            let end = range.end.min(start + READ_BYTES_MAX as u64);
-            let parts = self.request(READ, DO_NOT_FRAGMENT, start..end, &[])?;
-            let data = parts.iter().find(|(kind, _)| *kind == REPLY_DATA);
-            let data = data.and_then(|(_, payload)| payload.strip_prefix(&start.to_be_bytes()));
-            content.extend(data.filter(|data| data.len() as u64 == end - start).ok_or_else(|| invalid("data"))?);
+        let mut content = vec![0; (range.end - range.start) as usize];
+        for (start, part) in range.step_by(READ_BYTES_MAX).zip(content.chunks_mut(READ_BYTES_MAX)) {
+            self.send(READ, DO_NOT_FRAGMENT, start..start + part.len() as u64)?;
+            let mut unfilled = Some(part);
+            self.receive(|export, kind| {
+                let part = unfilled.take().filter(|_| kind == REPLY_DATA).ok_or_else(|| invalid("data"))?;
+                if (export.take()?, export.take()?) != ((part.len() as u32 + 8).to_be_bytes(), start.to_be_bytes()) {
+                    return Err(invalid("data"));
+                }
+                export.stream.read_exact(part).map_err(ended)
+            })?;
+            if unfilled.is_some() {
+                return Err(invalid("data"));
+            }
         }
         Ok(content)
     }
 
     pub(crate) fn write(&mut self, start: u64, content: &[u8]) -> io::Result<()> {
-        self.request(WRITE, 0, start..start + content.len() as u64, content).map(drop)
+        self.send(WRITE, 0, start..start + content.len() as u64)?;
+        self.stream.get_mut().write_all(content)?;
+        self.receive_confirmation()
     }
 
     pub(crate) fn write_zeros(&mut self, range: Range<u64>) -> io::Result<()> {
-        self.request(WRITE_ZEROES, 0, range, &[]).map(drop)
+        self.send(WRITE_ZEROES, 0, range)?;
+        self.receive_confirmation()
     }
 
     pub(crate) fn flush(&mut self) -> io::Result<()> {
-        self.request(FLUSH, 0, 0..0, &[]).map(drop)
+        self.send(FLUSH, 0, 0..0)?;
+        self.receive_confirmation()
     }
 
     /// Calls `each` with consecutive ranges that cover `range`, and with their values in a context.
@@ -134,9 +146,13 @@ impl Export {
     ) -> io::Result<()> {
         let id = self.context_ids[context as usize];
         while !range.is_empty() {
-            let parts = self.request(BLOCK_STATUS, 0, range.clone(), &[])?;
-            let mut statuses = parts.iter().filter(|(kind, _)| *kind == REPLY_STATUS);
-            let extents = statuses.find_map(|(_, payload)| payload.strip_prefix(&id)).unwrap_or_default();
+            self.send(BLOCK_STATUS, 0, range.clone())?;
+            let mut extents = Vec::new();
+            self.receive(|export, kind| {
+                let payload = export.payload()?;
+                extents.extend(payload.strip_prefix(&id).filter(|_| kind == REPLY_STATUS).unwrap_or_default());
+                Ok(())
+            })?;
 
             let asked_from = range.start;
             for [length, value] in extents.as_chunks::<4>().0.as_chunks::<2>().0 {
@@ -156,7 +172,7 @@ impl Export {
     /// Sends an option. Returns the content of the replies before the last one.
     fn option(&mut self, option: u32, data: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         let head = [option.to_be_bytes(), (data.len() as u32).to_be_bytes()];
-        self.stream.write_all(&[OPTION_MAGIC, head.as_flattened(), data].concat())?;
+        self.stream.get_mut().write_all(&[OPTION_MAGIC, head.as_flattened(), data].concat())?;
         let mut replies = Vec::new();
         while replies.len() < REPLY_PARTS_MAX {
             if (self.take()?, self.take()?) != (OPTION_REPLY_MAGIC.to_be_bytes(), option.to_be_bytes()) {
@@ -174,35 +190,39 @@ impl Export {
         Err(invalid("reply to an option"))
     }
 
-    /// Sends a request. Returns the kind and content of each part of the reply.
-    fn request(&mut self, kind: u16, flags: u16, range: Range<u64>, data: &[u8]) -> io::Result<Vec<(u16, Vec<u8>)>> {
+    fn send(&mut self, kind: u16, flags: u16, range: Range<u64>) -> io::Result<()> {
         let length = u32::try_from(range.end - range.start).map_err(io::Error::other)?;
         let (magic, cookie) = (REQUEST_MAGIC.to_be_bytes(), [0; 8]);
         let (flags, kind, start) = (flags.to_be_bytes(), kind.to_be_bytes(), range.start.to_be_bytes());
-        self.stream.write_all(&[&magic[..], &flags, &kind, &cookie, &start, &length.to_be_bytes()].concat())?;
-        self.stream.write_all(data)?;
+        self.stream.get_mut().write_all(&[&magic[..], &flags, &kind, &cookie, &start, &length.to_be_bytes()].concat())
+    }
 
-        let mut parts = Vec::new();
-        while parts.len() < REPLY_PARTS_MAX {
+    /// Receives a reply. `read_part` gets the kind of each part with content, and reads its length and that content.
+    fn receive(&mut self, mut read_part: impl FnMut(&mut Self, u16) -> io::Result<()>) -> io::Result<()> {
+        for _ in 0..REPLY_PARTS_MAX {
             let (magic, word, _cookie) = (u32::from_be_bytes(self.take()?), self.take::<4>()?, self.take::<8>()?);
             match magic {
-                SIMPLE_REPLY_MAGIC if word == [0; 4] => return Ok(parts),
+                SIMPLE_REPLY_MAGIC if word == [0; 4] => return Ok(()),
                 SIMPLE_REPLY_MAGIC => return Err(error_of(&word)),
                 STRUCTURED_REPLY_MAGIC => {}
                 _ => break,
             }
 
             let (flags, kind) = (u16::from_be_bytes([word[0], word[1]]), u16::from_be_bytes([word[2], word[3]]));
-            let payload = self.payload()?;
-            if kind >= REPLY_ERROR_FROM {
-                return Err(error_of(&payload));
+            match kind {
+                REPLY_NONE => drop(self.payload()?),
+                REPLY_ERROR_FROM.. => return Err(error_of(&self.payload()?)),
+                _ => read_part(self, kind)?,
             }
-            parts.push((kind, payload));
             if flags & REPLY_IS_LAST != 0 {
-                return Ok(parts);
+                return Ok(());
             }
         }
         Err(invalid("reply"))
+    }
+
+    fn receive_confirmation(&mut self) -> io::Result<()> {
+        self.receive(|_, _| Err(invalid("reply")))
     }
 
     /// Reads a length, and that many bytes.

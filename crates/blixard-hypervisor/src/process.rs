@@ -212,6 +212,8 @@ impl Converter {
         let mut command = Command::new(program);
         command.args(arguments).current_dir("/").stdin(input).stdout(output).stderr(Stdio::piped());
         command.env_clear().env("LC_ALL", "C").envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        // QEMU allocates a buffer for each request. By default, glibc would return its pages to the kernel each time.
+        command.env("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=4194304:glibc.malloc.trim_threshold=16777216");
         // SAFETY: between fork and exec the closure makes only plain system calls, in a process of one thread.
         unsafe {
             command.pre_exec(move || {

@@ -2,15 +2,18 @@
 //! cannot test whether a VM has a known content.
 #![allow(deprecated, reason = "the `age` of distributions reads keys of X25519, but not yet the post-quantum ones")]
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 
 use age::secrecy::ExposeSecret;
 use age::x25519::{Identity, Recipient};
 use blake3::Hash;
 
+use crate::compression::{compress, decompress};
 use crate::damaged;
 
-const ZSTD_LEVEL: i32 = 3;
+/// Upper bound of the length of an `age` header, and the part by which `age` makes content longer.
+const HEADER_BYTES_MAX: usize = 1024;
+const TAGS_DIVISOR: usize = 4096;
 /// Beginning of an identity of `age`.
 const KEY_PREFIX: &str = "AGE-SECRET-KEY-1";
 /// Context from which BLAKE3 derives the key of the hashes.
@@ -66,25 +69,33 @@ impl Codec {
     }
 
     pub(crate) fn encode(&self, content: &[u8]) -> io::Result<Vec<u8>> {
-        let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
-        compressor.include_checksum(true)?;
-        let compressed = compressor.compress(content)?;
-        match &self.0 {
-            Some(keys) => age::encrypt(&keys.recipient, &compressed).map_err(io::Error::other),
-            None => Ok(compressed),
-        }
+        let compressed = compress(content)?;
+        self.0.as_ref().map(|keys| keys.encrypt(&compressed)).unwrap_or(Ok(compressed))
     }
 
     pub(crate) fn decode(&self, stored: Vec<u8>, bytes_max: u64) -> io::Result<Vec<u8>> {
         let compressed = match &self.0 {
-            Some(keys) => age::decrypt(&keys.identity, &stored).map_err(|_| damaged("it cannot be decrypted"))?,
+            Some(keys) => keys.decrypt(&stored).ok_or_else(|| damaged("it cannot be decrypted"))?,
             None => stored,
         };
-        let mut content = Vec::new();
-        let read = zstd::Decoder::with_buffer(&compressed[..])?.take(bytes_max + 1).read_to_end(&mut content);
-        match read {
-            Ok(bytes) if bytes as u64 <= bytes_max => Ok(content),
-            _ => Err(damaged("it cannot be decompressed")),
-        }
+        decompress(&compressed, bytes_max).ok_or_else(|| damaged("it cannot be decompressed"))
+    }
+}
+
+// The functions `age::encrypt` and `age::decrypt` let their buffers grow, which copies each byte again.
+impl Keys {
+    fn encrypt(&self, plain: &[u8]) -> io::Result<Vec<u8>> {
+        let encryptor =
+            age::Encryptor::with_recipients([&self.recipient as _].into_iter()).map_err(io::Error::other)?;
+        let stored = Vec::with_capacity(HEADER_BYTES_MAX + plain.len() + plain.len() / TAGS_DIVISOR);
+        let mut writer = encryptor.wrap_output(stored)?;
+        writer.write_all(plain)?;
+        writer.finish()
+    }
+
+    fn decrypt(&self, stored: &[u8]) -> Option<Vec<u8>> {
+        let mut reader = age::Decryptor::new_buffered(stored).ok()?.decrypt([&self.identity as _].into_iter()).ok()?;
+        let mut plain = Vec::with_capacity(stored.len());
+        reader.read_to_end(&mut plain).ok().map(|_| plain)
     }
 }

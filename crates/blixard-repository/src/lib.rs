@@ -17,6 +17,7 @@
 mod bucket;
 mod chunk_list;
 mod codec;
+mod compression;
 mod copy;
 mod folder;
 mod manifest;

@@ -7,6 +7,7 @@ use std::io;
 
 use blixard_hypervisor::{CHUNK_BYTES, Piece};
 
+use crate::compression::{compress, decompress};
 use crate::damaged;
 
 const END: u8 = 0;
@@ -19,8 +20,6 @@ const CHANGED_DISK: u8 = 6;
 const PART: u8 = 7;
 /// Bit of the kind of a frame whose content is compressed with zstd.
 const COMPRESSED: u8 = 0x80;
-/// Fastest level of zstd that still finds the usual redundancy.
-const LEVEL: i32 = 1;
 
 fn frame(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
     [&[kind][..], &number.to_be_bytes(), &(content.len() as u32).to_be_bytes(), content].concat()
@@ -32,7 +31,7 @@ fn frame(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
 /// For a kind of piece that this release does not know.
 pub fn encode(piece: &Piece) -> io::Result<Vec<u8>> {
     let compressed = |kind, number, content: &[u8]| {
-        let smaller = zstd::bulk::compress(content, LEVEL).ok().filter(|packed| packed.len() < content.len());
+        let smaller = compress(content).ok().filter(|packed| packed.len() < content.len());
         smaller.map_or_else(|| frame(kind, number, content), |packed| frame(kind | COMPRESSED, number, &packed))
     };
     Ok(match piece {
@@ -72,7 +71,7 @@ pub fn decode(read_exact: &mut dyn FnMut(&mut [u8]) -> io::Result<()>) -> io::Re
     let mut content = vec![0; length as usize];
     read_exact(&mut content)?;
     if kind[0] & COMPRESSED != 0 {
-        content = zstd::bulk::decompress(&content, CHUNK_BYTES as usize).map_err(|_| malformed())?;
+        content = decompress(&content, CHUNK_BYTES).ok_or_else(malformed)?;
     }
     Ok(Some(match kind[0] & !COMPRESSED {
         END => return Ok(None),

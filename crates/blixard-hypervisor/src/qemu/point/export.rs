@@ -1,9 +1,13 @@
 //! Exports block nodes of a QEMU, and reads or writes the content of a disk.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
+
+use rustix::fs::Advice;
 
 use super::{Pieces, Sink, Source};
 use crate::folder::{Folder, POINT_SOCKET};
@@ -15,8 +19,8 @@ use crate::spec::DISK_BYTES_MAX;
 
 /// Chunks whose status is queried at once.
 const WINDOW_CHUNKS: u64 = 256;
-/// Time between two flushes. A killed QEMU loses what it has not flushed, which a first copy would have to send again.
-const FLUSH_EVERY: Duration = Duration::from_secs(1);
+/// Bytes after which the host is asked to write them to its disk.
+const WRITE_BACK_BYTES: usize = 8 << 20;
 
 /// Starts QEMU's server.
 pub(super) fn start_server(monitor: &mut Session, folder: &Folder) -> io::Result<()> {
@@ -117,24 +121,55 @@ fn marked_ranges(export: &mut Export, chunks: &Range<u64>) -> io::Result<Vec<Ran
     Ok(ranges)
 }
 
-/// Writes pieces of content, and flushes them. Returns the first piece of another kind.
-pub(super) fn write_content(export: &mut Export, pieces: Pieces<'_>) -> io::Result<Option<Piece>> {
+/// Writes pieces of content to the export of a file, and flushes them at the end and at an interval. Returns the first
+/// piece of another kind.
+pub(super) fn write_content(
+    export: &mut Export,
+    file: &File,
+    pieces: Pieces<'_>,
+    flush_every: Duration,
+) -> io::Result<Option<Piece>> {
+    std::thread::scope(|scope| {
+        // Linux starts to write the file's dirty pages, and drops the others. So the disk works between the flushes, and
+        // the guests of this host keep their cached pages. The call blocks while the disk is busy, and is only advice.
+        let (write_back, requests) = mpsc::sync_channel(1);
+        let advise = move || requests.iter().for_each(|()| _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed));
+        std::thread::Builder::new().name("write-back".into()).spawn_scoped(scope, advise)?;
+        write_pieces(export, pieces, flush_every, &write_back)
+    })
+}
+
+fn write_pieces(
+    export: &mut Export,
+    pieces: Pieces<'_>,
+    flush_every: Duration,
+    write_back: &SyncSender<()>,
+) -> io::Result<Option<Piece>> {
     let outside = || io::Error::new(io::ErrorKind::InvalidData, "a piece is outside its disk");
     let bytes = export.bytes;
     let range = |chunk| Some(range_of(chunk, bytes)).filter(|range| !range.is_empty()).ok_or_else(outside);
-    let mut flushed_at = Instant::now();
+    let (mut flushed_at, mut cached_bytes) = (Instant::now(), 0);
     loop {
-        if flushed_at.elapsed() >= FLUSH_EVERY {
+        if flushed_at.elapsed() >= flush_every {
             export.flush()?;
             flushed_at = Instant::now();
         }
-        match pieces.next().transpose()? {
-            Some(Piece::Data(chunk, content)) => export.write(range(chunk)?.start, &content)?,
-            Some(Piece::Zeros(chunk)) => export.write_zeros(range(chunk)?)?,
-            Some(Piece::Part(start, content)) if start < bytes => export.write(start, &content)?,
-            Some(Piece::Part(..)) => return Err(outside()),
-            other => return export.flush().map(|()| other),
+        if cached_bytes >= WRITE_BACK_BYTES && write_back.try_send(()).is_ok() {
+            cached_bytes = 0;
         }
+
+        let (start, content) = match pieces.next().transpose()? {
+            Some(Piece::Data(chunk, content)) => (range(chunk)?.start, content),
+            Some(Piece::Part(start, content)) if start < bytes => (start, content),
+            Some(Piece::Part(..)) => return Err(outside()),
+            Some(Piece::Zeros(chunk)) => {
+                export.write_zeros(range(chunk)?)?;
+                continue;
+            }
+            other => return export.flush().map(|()| other),
+        };
+        export.write(start, &content)?;
+        cached_bytes += content.len();
     }
 }
 

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::PoisonError;
+use std::time::Duration;
 
 use super::super::QemuDriver;
 use super::stopped::{OpenDisk, create_if_missing, grow_to};
-use super::{Pieces, base_of, export};
+use super::{Pieces, base_of};
 use crate::disk::overlay;
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE, now_ms, replace_file};
@@ -17,6 +18,8 @@ use crate::point::{Piece, Place, StoredDisk};
 
 /// File in which a restore builds a new disk.
 const RESTORED_FILE: &str = "restored.qcow2";
+/// Time between two flushes. A killed QEMU loses what it has not flushed, which a first copy would have to send again.
+const REPLICA_FLUSH_EVERY: Duration = Duration::from_secs(1);
 
 fn misplaced() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the pieces do not describe a disk")
@@ -90,8 +93,8 @@ impl QemuDriver {
             folder.create()?;
             built.push(folder.clone());
             overlay::create(&folder.path().join(RESTORED_FILE), size, base)?;
-            let mut disk = OpenDisk::start(self, &folder, RESTORED_FILE, base)?;
-            next = export::write_content(&mut disk.export(None, true)?, pieces)?;
+            // An interrupted restore begins again, so it needs only the last flush.
+            next = OpenDisk::start(self, &folder, RESTORED_FILE, base)?.write(pieces, Duration::MAX)?;
         }
         if built.is_empty() { Err(misplaced()) } else { Ok(variables) }
     }
@@ -102,8 +105,8 @@ impl QemuDriver {
         if grow_to(&folder, disk.bytes)? > disk.bytes {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the replica is larger than its disk"));
         }
-        let mut open = OpenDisk::start(self, &folder, DISK_FILE, disk.base.as_ref())?;
-        export::write_content(&mut open.export(None, true)?, content)?.map_or(Ok(()), |_| Err(misplaced()))
+        let open = OpenDisk::start(self, &folder, DISK_FILE, disk.base.as_ref())?;
+        open.write(content, REPLICA_FLUSH_EVERY)?.map_or(Ok(()), |_| Err(misplaced()))
     }
 
     pub(in crate::qemu) fn promote_replica(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {

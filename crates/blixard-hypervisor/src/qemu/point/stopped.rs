@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use super::super::QemuDriver;
 use super::super::argv::SANDBOX;
 use super::super::drives::{Drives, disk_node};
-use super::{Sink, Source, bitmaps, export};
+use super::{Pieces, Sink, Source, bitmaps, export};
 use crate::disk::overlay;
 use crate::disk::qcow2::Header;
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, Folder, POINT_SOCKET};
 use crate::nbd::Export;
-use crate::point::Tracking;
+use crate::point::{Piece, Tracking};
 use crate::process::Converter;
 use crate::qmp::Session;
 use crate::qmp::commands::{AddFd, BlockdevAdd, Quit, Transaction};
@@ -30,6 +30,7 @@ const CLOSE_POLL: Duration = Duration::from_millis(2);
 /// Disk with the QEMU that serves it.
 pub(super) struct OpenDisk {
     folder: Folder,
+    file: File,
     monitor: Session,
     qemu: Converter,
 }
@@ -64,10 +65,15 @@ impl OpenDisk {
             monitor.execute(&BlockdevAdd { node })?;
         }
 
-        Ok(Self { folder: folder.clone(), monitor, qemu })
+        Ok(Self { folder: folder.clone(), file: File::open(folder.path().join(file))?, monitor, qemu })
     }
 
-    pub(super) fn export(&mut self, bitmap: Option<&str>, is_writable: bool) -> io::Result<Export> {
+    /// Writes pieces of content, and flushes them at the end and at an interval. Returns the first piece of another kind.
+    pub(super) fn write(mut self, pieces: Pieces<'_>, flush_every: Duration) -> io::Result<Option<Piece>> {
+        export::write_content(&mut self.export(None, true)?, &self.file, pieces, flush_every)
+    }
+
+    fn export(&mut self, bitmap: Option<&str>, is_writable: bool) -> io::Result<Export> {
         export::start_server(&mut self.monitor, &self.folder)?;
         let export = export::connect(&mut self.monitor, &self.folder, &disk_node(0), bitmap, is_writable);
         std::fs::remove_file(self.folder.path().join(POINT_SOCKET)).and(export)
