@@ -1,7 +1,8 @@
 //! Measures a first backup of 4 GiB, a second one after 1 % has changed, and a restore, compared with restic and borg.
 //!
 //! All three read the disk of the same stopped VM, and write an encrypted and compressed repository to the same file
-//! system. Half of each MiB is random, and the other half is text. Each time includes a `sync`.
+//! system. Half of each MiB is random, and the other half is text. Each time includes a `sync`. Each restore writes a
+//! new file, which is deleted afterwards.
 
 use super::Request;
 use super::samples::{Goal, Results, Samples};
@@ -16,6 +17,7 @@ use std::process::Command;
 use std::time::Instant;
 
 const VM: &str = "db";
+const RESTORED_VM: &str = "restored";
 const MIB: u64 = 1 << 20;
 const DATA_MIB: u64 = 4096;
 /// Distance between the MiB that change.
@@ -26,6 +28,8 @@ const TOOLS: [&str; 3] = ["Blixard", "restic", "borg"];
 pub(super) fn run(request: &Request) -> Result<Results> {
     setup::install_missing(setup::BACKUP_COMPARATORS)?;
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
+    // The disk of 40 GiB stays sparse.
+    cluster.set("BLIXARD_CAPACITY_OVERCOMMIT_DISK_PERCENT", "1000");
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
     cluster.import_guest(1, "tiny", guest::INITRD)?;
@@ -46,6 +50,9 @@ pub(super) fn run(request: &Request) -> Result<Results> {
                 request.interrupt.check()?;
                 times[tool][step].add(seconds(&mut command)?);
                 bench.remove_restored()?;
+                if (*name, tool) == ("restore", 0) {
+                    cluster.ask(1, &["vm", "delete", RESTORED_VM])?;
+                }
             }
             println!("bench: run {run}: {}", Samples::newest_values(&times.each_ref().map(|tool| &tool[step])));
         }
@@ -108,7 +115,7 @@ impl Repositories {
         if step == "restore" {
             restic.args(["restore", "latest", "--target", "."]);
             borg.args(["extract", "::second backup"]);
-            return [cluster.command_to(1, &["backup", "restore", VM]), restic, borg];
+            return [cluster.command_to(1, &["backup", "restore", VM, "--name", RESTORED_VM]), restic, borg];
         }
         restic.arg("backup").arg(&self.disk);
         borg.args(["create", "--compression", "zstd", &format!("::{step}")]).arg(&self.disk);

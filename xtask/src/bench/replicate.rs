@@ -1,4 +1,5 @@
-//! Measures what a replica costs its guest, how much it sends, and how far it lags.
+//! Measures what a replica costs its guest, how much it sends, and how far it lags. It also measures the guest while
+//! the target of a backup hangs.
 //!
 //! Two nodes run on this host, so the replica's work competes with the guest for processors and the disk. The guest's
 //! disk is set to write through, which makes QEMU flush each write.
@@ -6,9 +7,14 @@
 use super::Request;
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode};
-use crate::guest;
+use crate::process::{self, KillOnDrop};
+use crate::{guest, scenarios};
 use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use std::fs;
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const VM: &str = "db";
@@ -25,23 +31,33 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
+    // Two hosts share no disk. The replica is in memory, so that its flushes do not delay those of the guest.
+    let memory =
+        tempfile::Builder::new().prefix("blixard-").tempdir_in("/dev/shm").context("make a folder in memory")?;
+    std::os::unix::fs::symlink(memory.path(), cluster.data_dir(2)).context("link the replica's data directory")?;
     cluster.start(2, &JoinMode::Peer(1))?;
     cluster.wait_for("node 2", |cluster| cluster.ask(2, &["cluster", "status"]))?;
     cluster.import_guest(1, "tiny", guest::LOGIN_INITRD)?;
     cluster.ask(1, &["run", "tiny", "--name", VM, "--node", "1", "--memory", "256M", "--disk", "8G", "--", "true"])?;
     exec(&cluster, "head -c 10485760 /dev/urandom >/tmp/random; echo 'write through' >/sys/block/vda/cache_type")?;
+    let server = add_s3_target(&mut cluster)?;
 
     let sides = ["without a replica", "with a replica"];
     let mut latency = sides.map(|side| Samples::of(&format!("flushed write of 4 KiB, {side}"), "ms"));
     let mut rate = sides.map(|side| Samples::of(&format!("flushed writes of 1 MiB, {side}"), "MiB/s"));
+    let mut hanging = Samples::of("flushed write of 4 KiB, while the target of a backup hangs", "ms");
     let mut sent = Samples::of("bytes on the link over bytes changed", "");
     let mut age = Samples::of("highest age at 10 MiB/s, with an RPO of 2 s", "s");
     for run in 1..=request.runs {
         for replicas in [0, 1] {
             cluster.ask(1, &["vm", "set", VM, "--replicas", &replicas.to_string(), "--rpo", RPO])?;
             await_replicas(&mut cluster, replicas)?;
-            latency[replicas].add(1000.0 / (repeats_per_second(&cluster, "bs=4k count=256")? * 256.0));
-            rate[replicas].add(repeats_per_second(&cluster, "bs=1M")? * 10.0);
+            rate[replicas].add(mib_per_second(&cluster, "bs=1M", 10)?);
+            await_replicas(&mut cluster, replicas)?;
+            latency[replicas].add(latency_ms(&cluster)?);
+            if replicas == 0 {
+                hanging.add(latency_with_hanging_target_ms(&mut cluster, &server)?);
+            }
         }
 
         cluster.ask(1, &["vm", "set", VM, "--rpo", "2s"])?;
@@ -53,7 +69,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         age.add(highest_age_s(&cluster)?);
         println!(
             "bench: run {run}: {}",
-            Samples::newest_values(&[&latency[0], &latency[1], &rate[0], &rate[1], &sent, &age])
+            Samples::newest_values(&[&latency[0], &latency[1], &rate[0], &rate[1], &hanging, &sent, &age])
         );
     }
     cluster.ask(1, &["vm", "delete", VM])?;
@@ -62,10 +78,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let goals = [
         Goal::at_most("latency with a replica over that without", latency[1].ratio(&latency[0]), 1.1),
         Goal::at_least("throughput, the same", rate[1].ratio(&rate[0]), 0.9),
+        Goal::at_most("latency with a hanging target over that without", hanging.ratio(&latency[0]), 2.0),
         Goal::at_most("bytes on the link over bytes changed", sent.median(), 1.2),
     ];
     Ok(Results {
-        all: latency.into_iter().chain(rate).chain([sent, age]).collect(),
+        all: latency.into_iter().chain(rate).chain([hanging, sent, age]).collect(),
         goals: goals.into_iter().flatten().collect(),
     })
 }
@@ -86,18 +103,68 @@ fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
     })
 }
 
-/// Repeats a `dd` with these arguments in the guest, each time at another one of 20 places.
-fn repeats_per_second(cluster: &Cluster, arguments: &str) -> Result<f64> {
+/// Starts an S3 server, and makes a first backup there.
+fn add_s3_target(cluster: &mut Cluster) -> Result<KillOnDrop> {
+    let (folder, address) = (cluster.dir().join("s3"), format!("127.0.0.1:{}", cluster.free_port()?));
+    fs::create_dir_all(folder.join("bucket")).context("create the bucket")?;
+    let mut serve = Command::new(scenarios::rclone()?);
+    serve.args(["serve", "s3", "--addr", &address, "--auth-key", "bench,bench"]).arg(&folder).stderr(Stdio::null());
+    let server = KillOnDrop(serve.spawn().context("start rclone")?);
+    cluster.wait_for("the S3 server", |_| Ok(TcpStream::connect(&address)?))?;
+
+    let endpoint = format!("http://{address}");
+    let mut add = cluster.command_to(1, &["backup", "target", "add", "s3", "s3://bucket", "--no-encryption"]);
+    add.args(["--endpoint", &endpoint]).env("AWS_ACCESS_KEY_ID", "bench").env("AWS_SECRET_ACCESS_KEY", "bench");
+    process::output(&mut add)?;
+    cluster.ask(1, &["backup", "create", VM])?;
+    Ok(server)
+}
+
+/// Stops the server while a backup reads its point, so that QEMU copies each block before the guest overwrites it.
+fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) -> Result<f64> {
+    let qemu = cluster::unsigned(&cluster.ask_json(1, &["vm", "status", VM])?, "/live/pid")?;
+    let has_point = || {
+        let mut descriptors = fs::read_dir(format!("/proc/{qemu}/fd")).into_iter().flatten().flatten();
+        descriptors.any(|it| fs::read_link(it.path()).is_ok_and(|file| file.to_string_lossy().contains("scratch")))
+    };
+    // Each MiB begins at another byte of the random file, so each is a new chunk.
+    let first_byte = std::time::UNIX_EPOCH.elapsed()?.as_secs() % 8000 * 1000;
+    let write =
+        format!("dd if=/tmp/random of=/dev/vda bs=1M count=1 iflag=skip_bytes skip=$(({first_byte} + n)) seek=$n");
+    exec(cluster, &format!("for n in $(seq 200); do {write} oflag=direct; done"))?;
+
+    cluster.ask(1, &["backup", "create", VM, "--no-wait"])?;
+    let started = Instant::now();
+    while !has_point() {
+        ensure!(started.elapsed().as_secs() < SECONDS.into(), "the backup has not begun");
+        std::thread::yield_now();
+    }
+    let server = Pid::from_child(&server.0);
+    kill_process(server, Signal::STOP)?;
+    let (latency, has_hung) = (latency_ms(cluster), has_point());
+    kill_process(server, Signal::CONT)?;
+    ensure!(has_hung, "the backup has ended before the measurement did");
+
+    cluster.wait_for("a backup after the one that hung", |cluster| cluster.ask(1, &["backup", "create", VM]))?;
+    latency
+}
+
+fn latency_ms(cluster: &Cluster) -> Result<f64> {
+    Ok(1000.0 / (mib_per_second(cluster, "bs=4k count=256", 1)? * 256.0))
+}
+
+/// Repeats a `dd` that writes this many MiB in the guest. It overwrites the first 200 MiB again and again.
+fn mib_per_second(cluster: &Cluster, arguments: &str, mib: u32) -> Result<f64> {
     let script = format!(
         "now() {{ read t _ </proc/uptime; t=${{t%.*}}${{t#*.}}; }}; now; start=$t; n=0; \
          while [ $((t - start)) -lt {SECONDS}00 ]; do \
-         dd if=/tmp/random of=/dev/vda {arguments} oflag=direct,seek_bytes seek=$((n % 20 * 10))M; n=$((n + 1)); now; done; \
+         dd if=/tmp/random of=/dev/vda {arguments} oflag=direct,seek_bytes seek=$((n % 200))M; n=$((n + {mib})); now; done; \
          echo $n $((t - start))"
     );
     let answer = exec(cluster, &script)?;
     let numbers: Vec<f64> = answer.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    let [repeats, hundredths] = numbers[..] else { anyhow::bail!("the guest has answered {answer:?}") };
-    Ok(repeats / hundredths * 100.0)
+    let [written_mib, hundredths] = numbers[..] else { anyhow::bail!("the guest has answered {answer:?}") };
+    Ok(written_mib / hundredths * 100.0)
 }
 
 fn highest_age_s(cluster: &Cluster) -> Result<f64> {
@@ -117,7 +184,6 @@ fn highest_age_s(cluster: &Cluster) -> Result<f64> {
 
 /// Returns the bytes that all processes of this host have sent over loopback.
 fn loopback_bytes() -> Result<f64> {
-    let text =
-        std::fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes").context("read the counter of loopback")?;
+    let text = fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes").context("read the counter of loopback")?;
     text.trim().parse().context("read the counter of loopback")
 }
