@@ -35,11 +35,11 @@ first_uuid=$(in_guest debian 'cat /sys/class/dmi/id/product_uuid')
 blixard vm delete debian
 
 step "the image boots by UEFI; root logs in with Alpine's locked account and sshd, and with Arch's wait for a time server"
-# These commands run before those of Blixard.
+# These commands run before those of Blixard, at each boot. An image locks root only once.
 cat >traits.yaml <<'END'
 #cloud-config
 bootcmd:
-- usermod --password '!*' root
+- cloud-init-per once lock-root usermod --password '!*' root
 - sed -i 's/^UsePAM yes/UsePAM no/' /etc/ssh/sshd_config
 - mkdir -p /etc/systemd/system/ssh.service.d
 - printf '[Unit]\nAfter=time-sync.target\n' >/etc/systemd/system/ssh.service.d/time.conf
