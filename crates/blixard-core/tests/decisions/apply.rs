@@ -372,12 +372,17 @@ fn each_change_requires_its_role() {
         &["AddRecipient", "RemoveRecipient", "RotateLogins", "ReportLogin", "AddTarget", "RemoveTarget"],
     ]
     .concat();
-    let operator =
-        [&operator[..], &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt", "AddJob", "DefineVmFrom"]].concat();
+    let operator = [
+        &operator[..],
+        &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt", "AddJob", "DefineVmFrom"],
+        &["DefineVolume", "DeleteVolume", "FailOver"],
+    ]
+    .concat();
     let nodes_only = [
         &rare[..],
         &reported,
         &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk", "EndJob"],
+        &["SetReplicas", "ReportStorage"],
     ]
     .concat();
     let mut runner = TestRunner::deterministic();
