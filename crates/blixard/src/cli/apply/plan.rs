@@ -233,8 +233,7 @@ impl Step {
                 request.definition.name = old.id.to_string().parse().expect("hexadecimal digits are a name");
             }
 
-            let put = async |client: &Client| client.put_definition(&request.definition.name, &request).await;
-            let defined = patiently(client, put).await?;
+            let defined = super::write::put(client, &request).await?;
             if defined.effect == Effect::Unchanged {
                 self.action = Action::None;
             }

@@ -82,14 +82,15 @@ async fn delete(client: &Client, old: &DefinitionView) -> Result<(), ClientError
     }
 }
 
-async fn put(client: &Client, request: &PutDefinition) -> Result<DefinedView, ClientError> {
+/// Sends a definition, also as a dry run. A conflict with a VM that has this definition counts as no change.
+pub(super) async fn put(client: &Client, request: &PutDefinition) -> Result<DefinedView, ClientError> {
     let name = &request.definition.name;
     let conflict = match patiently(client, async |client| client.put_definition(name, request).await).await {
         Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict => fault,
         written => return written,
     };
 
-    // A try whose answer was lost may have taken effect. The VM then has this definition already.
+    // A try whose answer was lost, or the last request of a killed command, may have taken effect meanwhile.
     let mut comparison = request.clone();
     (comparison.only_new, comparison.revision, comparison.dry_run) = (false, None, true);
     match patiently(client, async |client| client.put_definition(name, &comparison).await).await {
