@@ -45,3 +45,19 @@ fn exactly_the_vms_of_a_file_exist_after_kills_of_the_command_and_the_leader() {
     assert!(command.wait().unwrap().success());
     assert_eq!(cluster.run(other, &["vm", "list", "-o", "name"]).ends_with(0).stdout.lines().count(), 2 * VMS);
 }
+
+/// The second command finds VMs that were missing from its list, as it can after a killed one.
+#[test]
+fn two_commands_apply_one_file_at_the_same_time() {
+    let cluster = Cluster::with_disk(Plan::fake(3));
+    let image = cluster.run(1, &["image", "list", "-o", "name"]).stdout.trim().to_owned();
+    let (runtime, client) = cluster.client(1);
+    let count = || runtime.block_on(client.vms(true)).map_or(0, |vms| vms.len());
+
+    let first = start(&cluster, 1, "a", &image);
+    eventually("the first VM", || (count() > 0).then_some(()));
+    for mut command in [start(&cluster, 1, "a", &image), first] {
+        assert!(command.wait().unwrap().success());
+    }
+    assert_eq!(cluster.run(1, &["vm", "list", "-o", "name"]).ends_with(0).stdout.lines().count(), VMS);
+}
