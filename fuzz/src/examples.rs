@@ -437,6 +437,7 @@ pub(crate) fn requests() -> Examples {
         ("vm_mounts", head("GET /v1/vms/web/mounts?volume=data", "")),
         ("vm_unplug", head("POST /v1/vms/web/unplug?volume=data", "")),
         ("vm_failover", with_body("POST /v1/vms/web/failover", json!({ "to": 2, "is_confirmed": true }))),
+        ("what_if", head("GET /v1/cluster/what-if?lose=2,paris", "")),
         ("vm_login", with_body("POST /v1/vms/web/login", json!({ "key": "ecdsa-sha2-nistp256 AAAA" }))),
         ("vm_tunnel", head("GET /v1/vms/web/tunnel?port=22", "")),
         ("leave", with_body("POST /v1/cluster/leave", json!({ "force": false }))),

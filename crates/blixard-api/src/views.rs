@@ -11,6 +11,7 @@ use blixard_core::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+mod availability;
 mod cache;
 mod catalogs;
 mod changes;
@@ -21,6 +22,7 @@ mod definitions;
 mod doctor;
 mod documents;
 mod events;
+mod explain;
 mod guests;
 mod history;
 mod level;
@@ -37,6 +39,7 @@ mod shares;
 mod storage;
 mod tokens;
 mod transfers;
+pub use availability::*;
 pub use cache::*;
 pub use catalogs::*;
 pub use changes::*;
@@ -47,6 +50,7 @@ pub use definitions::*;
 pub use doctor::*;
 pub use documents::*;
 pub use events::*;
+pub use explain::*;
 pub use guests::*;
 pub use history::*;
 pub use level::*;
@@ -466,31 +470,4 @@ impl VmView {
             _ => None,
         }
     }
-}
-
-/// Placement of a vm, explained for each node.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-pub struct ExplainView {
-    /// Name of the vm.
-    pub vm: VmName,
-    /// Node on which the vm is placed; `null` until it is placed.
-    pub node: Option<NodeId>,
-    /// Verdict of the scheduler for each node.
-    pub verdicts: Vec<VerdictView>,
-}
-
-/// Verdict of the scheduler for one node.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-pub struct VerdictView {
-    /// The node.
-    pub node: NodeId,
-    /// True if the vm is on the node or could be placed there.
-    pub fits: bool,
-    /// Rank among the nodes that could run the vm, counted from 1. It is 0 for the vm's own node, and `null` for a node
-    /// that refuses.
-    pub rank: Option<u32>,
-    /// Category of the refusal, with the same text for all nodes that refuse for this reason.
-    pub sort: Option<String>,
-    /// Explanation of the verdict.
-    pub text: String,
 }

@@ -45,6 +45,8 @@ struct Silences {
     leader_term: Option<(u64, Instant)>,
     /// True when this node does not vote. The leader then sends fewer heartbeats on purpose (`heartbeats.rs`).
     is_learner: bool,
+    /// Longest tolerated silence while guests depend on leases.
+    limit: Option<Duration>,
 }
 
 impl Silences {
@@ -88,7 +90,8 @@ impl Silences {
         let (_, last) = self.leader?;
         // The silences of a leader at rest, with a little delay, are no sign of an unsteady link.
         let longest = Some(self.longest_at(now)).filter(|longest| *longest > timing.at_rest / 3 * 4);
-        let allowed = (longest.unwrap_or_default() * LONGEST_TIMES).min(SILENCE_MAX).max(timing.silence_min);
+        let limit = self.limit.unwrap_or(SILENCE_MAX).min(SILENCE_MAX);
+        let allowed = (longest.unwrap_or_default() * LONGEST_TIMES).min(limit).max(timing.silence_min);
         allowed.checked_sub(now.saturating_duration_since(last)).filter(|left| !left.is_zero())
     }
 }
@@ -114,6 +117,16 @@ impl FailureDetector {
         if follows_pause {
             self.heard_again.notify_one();
         }
+    }
+
+    /// Returns the last time at which a leader was heard.
+    pub(super) fn last_heard(&self) -> Option<Instant> {
+        self.silences().leader.map(|(_, last)| last)
+    }
+
+    /// Sets the longest silence that any leader is allowed.
+    pub(super) fn limit_silence(&self, limit: Option<Duration>) {
+        self.silences().limit = limit;
     }
 
     /// Returns true when a leader was heard within `time`.

@@ -12,6 +12,7 @@ mod fence;
 mod files;
 mod heartbeats;
 pub mod leader;
+pub mod lease;
 mod level_gate;
 mod link;
 mod log;
@@ -116,6 +117,7 @@ pub struct Raft<E: Environment = Real> {
     link: Arc<dyn Link>,
     metrics: Arc<Metrics>,
     detector: failure_detector::FailureDetector,
+    grants: lease::Grants<E>,
     voters: Voters,
     /// Silence after which a leader counts as lost, measured by openraft's clock.
     silence_max: Duration,
@@ -189,6 +191,7 @@ impl<E: Environment> Raft<E> {
         let rewrite = watch::Sender::new(None);
         Ok(Self {
             node,
+            grants: lease::Grants::new(raft.clone(), machine.clone(), detector.clone(), timing.election_max),
             raft,
             gate: LevelGate::new(machine.clone()),
             machine,
@@ -212,18 +215,23 @@ impl<E: Environment> Raft<E> {
         server::handler(self.server_context())
     }
 
-    /// Serves one stream of a member until it ends.
+    /// Serves one stream of the member with this key until it ends.
     ///
     /// # Errors
     /// When the stream fails, is too slow, or holds an invalid frame.
+    pub async fn serve_stream_of(&self, peer: EndpointId, send: Outgoing, recv: Incoming) -> io::Result<()> {
+        server::serve_stream(self.server_context(), peer, send, recv).await
+    }
+
+    /// Serves a stream like [`Raft::serve_stream_of`], for an unknown peer. That gets no lease.
+    #[deprecated(since = "0.3.0", note = "use `serve_stream_of`")]
     pub async fn serve_stream(&self, send: Outgoing, recv: Incoming) -> io::Result<()> {
-        server::serve_stream(self.server_context(), send, recv).await
+        self.serve_stream_of(EndpointId([0; 32]), send, recv).await
     }
 
     fn server_context(&self) -> server::ServerContext<E> {
-        let (detector, fence) = (self.detector.clone(), self.fence.clone());
-        let (raft, link, partial) = (self.raft.clone(), self.link.clone(), self.partial.clone());
-        server::ServerContext { raft, gate: self.gate.clone(), detector, fence, link, partial }
+        let Self { raft, gate, grants, detector, fence, link, partial, .. } = self.clone();
+        server::ServerContext { raft, gate, grants, detector, fence, link, partial }
     }
 
     /// Returns the node id under which the group knows this node's key, if it differs from the id that this node was

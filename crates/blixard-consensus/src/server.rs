@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{Command, FeatureLevel};
+use blixard_core::{Command, EndpointId, FeatureLevel};
 use blixard_runtime::trace::{self, TraceContext};
 use blixard_transport::Connection;
 use bytes::{Bytes, BytesMut};
@@ -22,6 +22,7 @@ use tracing::{Instrument, info_span};
 use super::environment::{Environment, Group, LogId, Logged, Snapshot};
 use super::failure_detector::FailureDetector;
 use super::fence::Fence;
+use super::lease::Grants;
 use super::level_gate::LevelGate;
 use super::link::{Incoming, Link, Outgoing};
 use super::machine::OpenRaft;
@@ -46,6 +47,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct ServerContext<E: Environment> {
     pub(super) raft: OpenRaft<E>,
     pub(super) gate: LevelGate<E>,
+    pub(super) grants: Grants<E>,
     pub(super) detector: FailureDetector,
     pub(super) fence: Fence,
     pub(super) link: Arc<dyn Link>,
@@ -58,7 +60,8 @@ async fn serve<E: Environment>(context: ServerContext<E>, connection: Connection
         let context = context.clone();
         let peer = connection.remote_id();
         E::spawn(async move {
-            if let Err(error) = serve_stream(context, Box::new(send), Box::new(recv)).await
+            if let Err(error) =
+                serve_stream(context, EndpointId(*peer.as_bytes()), Box::new(send), Box::new(recv)).await
                 && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut)
             {
                 tracing::warn!(peer = %peer.fmt_short(), %error, "closed a Raft stream");
@@ -70,12 +73,13 @@ async fn serve<E: Environment>(context: ServerContext<E>, connection: Connection
 /// Serves one stream of a member until it ends.
 pub(super) async fn serve_stream<E: Environment>(
     context: ServerContext<E>,
+    peer: EndpointId,
     send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
     match in_time::<E, _>(KIND_TIMEOUT, recv.read_u8()).await? {
         KIND_APPEND => serve_appends(context, send, recv).await,
-        KIND_UNARY => serve_requests(context, send, recv).await,
+        KIND_UNARY => serve_requests(context, peer, send, recv).await,
         other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("unknown kind of stream: {other}"))),
     }
 }
@@ -139,10 +143,11 @@ fn ids<E: Environment>(request: &AppendEntriesRequest<Group<E>>) -> impl Iterato
 
 async fn serve_requests<E: Environment>(
     context: ServerContext<E>,
+    peer: EndpointId,
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext { raft, gate, detector, fence, link, partial } = context;
+    let ServerContext { raft, gate, grants, detector, fence, link, partial } = context;
     fn put<T: Serialize>(out: &mut BytesMut, answer: Result<T, impl std::fmt::Display>) -> io::Result<()> {
         put_frame(out, &answer.map_err(|error| error.to_string()))
     }
@@ -195,6 +200,7 @@ async fn serve_requests<E: Environment>(
                 put_frame(&mut out, &all)?;
             }
             Request::Process => put_frame(&mut out, &link.incarnation())?,
+            Request::Lease(request) => put_frame(&mut out, &grants.answer(peer, request).await)?,
             Request::Level => put_frame(&mut out, &FeatureLevel::LATEST.number())?,
         }
         in_time::<E, _>(ANSWER_TIMEOUT, send.write_all(&out)).await?;

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use blixard_core::LeaseRequest;
 use blixard_runtime::trace::TraceContext;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
@@ -61,6 +62,8 @@ pub(super) enum Request<E: Environment> {
     },
     /// Asks for the highest feature level that the receiver's process can read.
     Level,
+    /// Asks the leader for the lease of the sender.
+    Lease(LeaseRequest),
 }
 
 /// Answer of the leader to a forwarded request.

@@ -8,6 +8,7 @@
 //! or replicas of different releases would differ.
 
 mod audit;
+mod availability;
 mod cluster;
 mod definitions;
 mod disks;
@@ -21,13 +22,15 @@ mod notifications;
 mod points;
 mod released;
 mod replicas;
+mod salvage;
 mod tokens;
 mod vms;
 mod volumes;
 
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
-    Actor, Answer, Change, Client, ClientRole, Command, EndpointId, NodeId, Outcome, Rejection, RequestKey, State,
+    Actor, Answer, AvailabilityChange, Change, Client, ClientRole, Command, EndpointId, NodeId, Outcome, Rejection,
+    RequestKey, State,
 };
 pub use definitions::DefinitionPlan;
 
@@ -89,7 +92,12 @@ impl State {
                 check_reporter(by, node.id)?;
                 self.update_node(node)
             }
-            Change::RemoveNode { node, force } => self.remove_node(*node, *force),
+            Change::RemoveNode { node, force } => {
+                if *force {
+                    self.check_lease_ended(*node)?;
+                }
+                self.remove_node(*node, *force)
+            }
             Change::GrantClient(client) => self.grant_client(client, at),
             Change::RevokeClient(key) => self.revoke_client(*key),
             Change::AddImage(image) => self.add_image(image, at),
@@ -183,6 +191,12 @@ impl State {
             Change::ReportStorage { node, report } => {
                 check_reporter(by, *node)?;
                 self.report_storage(*node, report)
+            }
+            Change::Availability(change) => {
+                if let AvailabilityChange::Enforced { at, .. } = change {
+                    check_reporter(by, at.node)?;
+                }
+                self.change_availability(change, at)
             }
         }
     }

@@ -82,6 +82,7 @@ impl State {
         self.check_disks()?;
         self.check_points()?;
         self.check_storage()?;
+        self.check_availability()?;
         self.check_neighbours()
     }
 

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AuditOperation, BackupTarget, BootMode, BootRecord, Client, ClusterId, ContentHash, DefineVm, Difference,
-    DiskId, DocumentsSecret, EndpointId, Failover, FeatureLevel, GuestReport, Image, ImageId, Job, JobResult,
-    LogPosition, LoginSecret, Node, NodeId, Note, Observed, PointId, PointVolume, PrefetchReason, Recipient,
-    RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash, Settings, StorageReport, TargetName,
-    Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
+    Actor, AuditOperation, AvailabilityChange, BackupTarget, BootMode, BootRecord, Client, ClusterId, ContentHash,
+    DefineVm, Difference, DiskId, DocumentsSecret, EndpointId, Failover, FeatureLevel, GuestReport, Image, ImageId,
+    Job, JobResult, LogPosition, LoginSecret, Node, NodeId, Note, Observed, PointId, PointVolume, PrefetchReason,
+    Recipient, RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash, Settings, StorageReport,
+    TargetName, Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
 };
 
 /// Identity of a request.
@@ -377,6 +377,8 @@ pub enum Change {
         /// The report.
         report: StorageReport,
     },
+    /// Changes a lease or the protection of a VM, or moves a VM from a fenced node.
+    Availability(AvailabilityChange),
 }
 
 impl Change {

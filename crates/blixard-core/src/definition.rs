@@ -103,6 +103,17 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
     #[schemars(with = "String", regex(pattern = rpo::PATTERN))]
     pub rpo: Rpo,
+    /// True to restart the VM on another node when its host is lost. It then has at least one replica, and its guest
+    /// pauses while its node cannot reach a majority.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ha: bool,
+    /// Order of such restarts. Higher priorities come first, and get the room that is left.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub priority: i8,
+    /// Time of writes that such a restart may lose, from `1s` to `24h`. Default: `5m`.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = rpo::PATTERN))]
+    pub max_loss: Option<Rpo>,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -238,6 +249,9 @@ impl VmDefinition {
             volumes: Vec::new(),
             replicas: 0,
             rpo: Rpo::default(),
+            ha: false,
+            priority: 0,
+            max_loss: None,
         }
     }
 
@@ -254,10 +268,20 @@ impl VmDefinition {
     pub fn cloned_as(&self, name: VmName) -> Self {
         let mut clone =
             Self { name, placement: PlacementRules::default(), protect: false, backup: None, ..self.clone() };
-        (clone.volumes, clone.replicas) = (Vec::new(), 0);
+        (clone.volumes, clone.replicas, clone.ha) = (Vec::new(), 0, false);
         clone.network_cards.iter_mut().for_each(|card| card.publish.clear());
         clone.labels.retain(|key, _| !key.starts_with("blixard."));
         clone
+    }
+
+    /// Returns the number of replicas that the VM asks for itself.
+    pub fn replicas_wanted(&self) -> u8 {
+        self.replicas.max(self.ha.into())
+    }
+
+    /// Returns the time of writes that a failover may lose without the consent of a user.
+    pub fn max_loss(&self) -> Rpo {
+        self.max_loss.unwrap_or(Rpo::LOSS_MAX_DEFAULT)
     }
 
     /// Returns the processors and the memory.

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    BlobHash, DiskId, GroupName, Mebibytes, NodeId, Promotion, Rejection, Replica, Rpo, State, Vm, VmId, Volume,
-    VolumeName,
+    BlobHash, DiskId, GroupName, Mebibytes, NodeId, PointId, Promotion, Rejection, Replica, Rpo, Salvage, State, Vm,
+    VmId, Volume, VolumeName,
 };
 
 /// Disks of which points are made together.
@@ -58,6 +58,10 @@ pub enum DiskDuty {
     Promote(DiskId),
     /// Delete the replica of a disk.
     Delete(DiskId),
+    /// Save the disks that a failover has left here as a snapshot, and turn them into a replica.
+    Salvage(PointId),
+    /// Get that snapshot from the old node of an own VM.
+    Collect(PointId),
 }
 
 impl DiskGroup {
@@ -152,7 +156,8 @@ impl State {
         let own = own.filter(|_| self.is_disk_made(vm.id));
         let volumes = || self.volumes_of(vm.id).filter(|(_, volume)| self.is_with_vm(volume));
         let disks: Vec<_> = own.into_iter().chain(volumes().map(|(id, it)| GroupDisk::of_volume(id, it))).collect();
-        let replicas = volumes().map(|(_, volume)| volume.definition.replicas).fold(definition.replicas, u8::max);
+        let replicas =
+            volumes().map(|(_, volume)| volume.definition.replicas).fold(definition.replicas_wanted(), u8::max);
         let (name, rpo) = (GroupName::Vm(vm.name.clone()), definition.rpo);
         (!disks.is_empty()).then_some(DiskGroup {
             id,
@@ -261,6 +266,31 @@ impl State {
                 _ => Some(DiskDuty::Watch(group)),
             });
         }
+
+        for (id, salvage) in &self.storage.salvages {
+            duties.extend((self.collector_of(salvage) == Some(me)).then_some(DiskDuty::Collect(*id)));
+            if salvage.at.node != me {
+                continue;
+            }
+            // Nothing may delete the snapshot before it is collected, or use the folders that the disks will get.
+            duties.insert(DiskDuty::Salvage(*id));
+            duties.remove(&DiskDuty::Delete(DiskId::of_vm(salvage.vm)));
+            for disk in salvage.disks().filter(|_| salvage.saved.is_none()) {
+                duties.remove(&DiskDuty::Delete(disk));
+                duties.remove(&DiskDuty::Replicate(self.group_id_of(disk)));
+            }
+        }
         duties
+    }
+
+    /// Returns the node that has to get the snapshot of a VM's old node now.
+    pub(crate) fn collector_of(&self, salvage: &Salvage) -> Option<NodeId> {
+        let is_ready = salvage.saved.is_some() && !self.storage.promotions.contains_key(&DiskId::of_vm(salvage.vm));
+        self.vms.get(&salvage.vm).filter(|vm| is_ready && !vm.desired.deleting).and_then(node_of)
+    }
+
+    /// Returns the snapshots of a VM that only this node has so far, and that the state does not list yet.
+    pub fn uncollected_snapshots(&self, vm: VmId, node: NodeId) -> Vec<PointId> {
+        self.storage.salvages.iter().filter(|(_, it)| (it.vm, it.at.node) == (vm, node)).map(|(id, _)| *id).collect()
     }
 }

@@ -249,9 +249,30 @@ impl State {
 
     /// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
     pub(crate) fn can_carry(&self, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
-        let mut load = Load { used: self.storage_on(node.id), vms: Vec::new() };
-        self.vms_on(node.id).for_each(|placed| load.add(self, placed));
-        self.fit(node, vm, &load, None)
+        self.fit(node, vm, &self.load_of(node.id), None)
+    }
+
+    pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
+        let mut load = Load { used: self.storage_on(node), vms: Vec::new() };
+        self.vms_on(node).for_each(|placed| load.add(self, placed));
+        load
+    }
+
+    /// Checks that a node can run the VM of a lost node on top of a load, within the VM's placement rules. A replica has
+    /// reserved the disk space.
+    pub(crate) fn can_restart(
+        &self,
+        node: &Node,
+        vm: &Vm,
+        load: &Load<'_>,
+        is_reachable: impl Fn(&NodeId) -> bool,
+    ) -> Result<Fit, RefusalReason> {
+        let definition = self.definition(vm);
+        check_node(&definition, node)?;
+        load.vms.iter().try_for_each(|other| check_group(&definition, other).and(check_ports(&definition, other)))?;
+        let holds_image = self.image_for(node, vm, is_reachable)?;
+        check_resources(node.capacity.allocatable(), load.used, Resources { disk_mib: 0, ..vm.reserved() })?;
+        Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
     }
 
     /// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node

@@ -83,6 +83,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.storage),
         decode: |state, json| from_json(json).map(|value| state.storage = value),
     },
+    Section {
+        name: "availability",
+        encode: |state| unless_default(&state.availability),
+        decode: |state, json| from_json(json).map(|value| state.availability = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -11,8 +11,8 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, ClientRole, FeatureLevel, ImageId, ImageName, JobTask, NodeId, RecipientName, Settings, StorageEvent,
-    TargetName, TokenId, UnixMs, VmId, VmName,
+    Actor, AvailabilityEvent, ClientRole, FeatureLevel, ImageId, ImageName, JobTask, NodeId, RecipientName, Settings,
+    StorageEvent, TargetName, TokenId, UnixMs, VmId, VmName,
 };
 
 /// Event in the history of the cluster.
@@ -294,6 +294,8 @@ pub enum EventKind {
     },
     /// Something has happened to a volume or a replica.
     Storage(StorageEvent),
+    /// Something has happened to a lease or a protected VM.
+    Availability(AvailabilityEvent),
 }
 
 /// Order of a user to a vm.
@@ -356,6 +358,7 @@ impl EventKind {
             Self::TargetRemoved { .. } => "target removed",
             Self::JobEnded { task, failure, .. } => task.event_names()[usize::from(failure.is_some())],
             Self::Storage(event) => event.name(),
+            Self::Availability(event) => event.name(),
         }
     }
 
@@ -375,6 +378,7 @@ impl EventKind {
             | Self::JobEnded { vm, .. }
             | Self::VmDeleted { vm } => Some(vm),
             Self::Storage(event) => event.of.vm(),
+            Self::Availability(event) => event.vm.as_ref(),
             _ => None,
         }
     }
@@ -419,6 +423,7 @@ impl EventKind {
             | Self::JobEnded { node, .. }
             | Self::VmLost { node, .. } => Some(*node),
             Self::Storage(event) => event.node,
+            Self::Availability(event) => Some(event.node),
             _ => None,
         }
     }

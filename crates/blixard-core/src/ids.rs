@@ -134,6 +134,10 @@ bytes_id!(
     RequestId, 16, "a request id"
 );
 bytes_id!(
+    /// Holder of a lease: a random id for one data directory during one boot of its host.
+    HolderId, 16, "the id of a holder"
+);
+bytes_id!(
     /// Hash of the definition of a VM, which tells one version of it from another.
     Revision, 16, "a revision"
 );
@@ -174,5 +178,9 @@ impl UnixMs {
     /// Returns the milliseconds from `earlier` to this time, or 0 when `earlier` is later.
     pub fn since_ms(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
+    }
+
+    pub(crate) fn time_of_day(self) -> String {
+        format!("{:02}:{:02}:{:02} UTC", self.0 / 3_600_000 % 24, self.0 / 60_000 % 60, self.0 / 1000 % 60)
     }
 }

@@ -9,6 +9,7 @@
 mod access;
 mod apply;
 mod audit;
+mod availability;
 mod backup_plan;
 mod backup_target;
 mod boot;
@@ -40,6 +41,7 @@ mod notes;
 mod notification;
 mod point;
 mod prefetch;
+mod protection;
 mod reconcile;
 mod recovery;
 mod rejection;
@@ -55,6 +57,9 @@ mod zones;
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
 pub use apply::DefinitionPlan;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
+pub use availability::{
+    Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease, LeaseRequest, Permit, Protection,
+};
 pub use backup_target::BackupTarget;
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
@@ -76,8 +81,8 @@ pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, ImageId, NodeId, ParseIdError, PointId, RequestId, Revision,
-    SecretHash, ShareId, TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, HolderId, ImageId, NodeId, ParseIdError, PointId, RequestId,
+    Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
@@ -93,13 +98,14 @@ pub use point::{
     Points, RestoreSource, Snapshot, SnapshotName, VmPoints,
 };
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
+pub use protection::{CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, Move, ProtectionGap, lease_ms};
 pub use reconcile::{Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use rejection::Rejection;
 pub use schedule::{NodeVerdict, Verdict};
 pub use state::State;
 pub use storage::{
-    Failover, GroupName, Promotion, Replica, Storage, StorageEvent, StorageEventKind, StorageReport, Volume,
+    Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind, StorageReport, Volume,
 };
 pub use vm::{
     Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort, RestartPolicy, Seed, Strategy,

@@ -55,6 +55,10 @@ pub const NOTIFICATIONS_MAX: usize = 1000;
 pub const SNAPSHOTS_PER_VM_MAX: usize = 64;
 /// See [`SNAPSHOTS_PER_VM_MAX`].
 pub const SNAPSHOTS_MAX: usize = 100_000;
+/// Failovers of one VM whose last writes wait to become a snapshot. The files of further ones stay as they are.
+pub const SALVAGES_PER_VM_MAX: usize = 8;
+/// Length of a lease, in milliseconds. A failover may have to wait as long.
+pub const LEASE_MS_MAX: u64 = 600_000;
 /// Jobs that wait for one VM.
 pub const JOBS_PER_VM_MAX: usize = 8;
 /// Results of jobs that are kept for one VM, so that each client that waits finds its own.

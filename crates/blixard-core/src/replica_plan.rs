@@ -24,7 +24,8 @@ impl State {
         present: &BTreeSet<NodeId>,
         reachable: &BTreeSet<NodeId>,
     ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
-        let of_vms = self.vms.values().filter(|vm| self.definition(vm).replicas > 0).map(|vm| DiskId::of_vm(vm.id));
+        let of_vms =
+            self.vms.values().filter(|vm| self.definition(vm).replicas_wanted() > 0).map(|vm| DiskId::of_vm(vm.id));
         let others = self.storage.volumes.keys().chain(self.storage.replicas.keys());
         let ids: BTreeSet<DiskId> = of_vms.chain(others.map(|disk| self.group_id_of(*disk))).collect();
         if ids.is_empty() {

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Audit, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret, EndpointId,
-    FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node, NodeId,
-    Notifications, Outcome, Points, Prefetch, RequestKey, Settings, Starts, Storage, Token, TokenId, Vm, VmId, VmName,
+    Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret,
+    EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node,
+    NodeId, Notifications, Outcome, Points, Prefetch, RequestKey, Settings, Starts, Storage, Token, TokenId, Vm, VmId,
+    VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -78,6 +79,9 @@ pub struct State {
     /// Volumes and replicas.
     #[serde(skip)]
     pub storage: Storage,
+    /// Leases and protected VMs.
+    #[serde(skip)]
+    pub availability: Availability,
 }
 
 impl State {

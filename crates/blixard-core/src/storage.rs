@@ -18,7 +18,10 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskId, NodeId, PointId, PointLogin, UnixMs, VmId, VmName, VolumeDefinition, VolumeName};
+use crate::{
+    DiskId, NodeId, Placement, Point, PointId, PointLogin, PointVolume, UnixMs, VmId, VmName, VolumeDefinition,
+    VolumeName,
+};
 
 /// Volumes, and the replicas of all disks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -33,6 +36,27 @@ pub struct Storage {
     pub replicas: BTreeMap<DiskId, BTreeMap<NodeId, Replica>>,
     /// Disks whose new node still has to promote its replica.
     pub promotions: BTreeMap<DiskId, Promotion>,
+    /// Files that failovers have left on old nodes, by the id of the promotion. That is also the id of their snapshot.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub salvages: BTreeMap<PointId, Salvage>,
+}
+
+/// Disks of a VM on the node from which it has failed over.
+///
+/// That node saves them as a snapshot, and turns them into a replica. Then the VM's node collects the snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Salvage {
+    /// The VM.
+    pub vm: VmId,
+    /// Its old placement.
+    pub at: Placement,
+    /// Instant of the point from which it has continued, by the clock of the old node.
+    pub point_at: UnixMs,
+    /// Volumes that it had.
+    pub volumes: BTreeMap<DiskId, PointVolume>,
+    /// The snapshot, once the old node has it.
+    pub saved: Option<Point>,
 }
 
 /// A volume.
@@ -147,6 +171,12 @@ pub enum StorageReport {
         /// True if it has fallen behind.
         is_behind: bool,
     },
+    /// The old node of a VM has turned its disks into a replica. It has a snapshot unless the failover has lost nothing.
+    Salvaged(PointId, Option<Point>),
+    /// The old node of a VM has no snapshot of its disks, for this reason.
+    NotSalvaged(PointId, String),
+    /// The node of a VM has the snapshot from its old node.
+    Collected(PointId),
 }
 
 /// Owner of disks that are copied together.
@@ -218,6 +248,13 @@ impl Replica {
             (false, false) => Self::Copying,
             (false, true) => Self::Stalled,
         }
+    }
+}
+
+impl Salvage {
+    /// Returns the VM's own disk, and then its volumes.
+    pub fn disks(&self) -> impl Iterator<Item = DiskId> {
+        std::iter::once(DiskId::of_vm(self.vm)).chain(self.volumes.keys().copied())
     }
 }
 
@@ -299,8 +336,7 @@ impl fmt::Display for StorageEvent {
             StorageEventKind::ReplicaBehind => write!(f, "the replica of {of} on node {node} has fallen behind"),
             StorageEventKind::ReplicaCaughtUp => write!(f, "the replica of {of} on node {node} has caught up"),
             StorageEventKind::FailedOver(at) => {
-                let (hours, minutes, seconds) = (at.0 / 3_600_000 % 24, at.0 / 60_000 % 60, at.0 / 1000 % 60);
-                write!(f, "{of} continues on node {node}, from its point of {hours:02}:{minutes:02}:{seconds:02} UTC")
+                write!(f, "{of} continues on node {node}, from its point of {}", at.time_of_day())
             }
         }
     }

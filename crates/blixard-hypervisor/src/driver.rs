@@ -10,6 +10,7 @@ use crate::guest::{GuestFacts, TunnelEnd};
 use crate::launch::{Launch, Volume};
 use crate::log::{LogChunk, LogPosition, LogSpan};
 use crate::observed::{Halt, ObservedVm};
+use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::released;
 use crate::spec::{PortForward, SpecError};
@@ -65,6 +66,16 @@ pub trait Driver: Send + Sync {
     /// Returns the reason why the guest of a running VM does not execute, such as a panic or a full disk.
     fn halt(&self, _vm: &str) -> Option<Halt> {
         None
+    }
+
+    /// Lets the running guest of a placement execute only while a permit covers it. Fails if none does now.
+    fn enforce_lease(&self, _vm: &str, _epoch: u64, _terms: &LeaseTerms) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Frees a running guest from the terms of all numbers up to this one. Succeeds for a guest that has none.
+    fn release_lease(&self, _vm: &str, _number: u64) -> Result<(), GuestError> {
+        Ok(())
     }
 
     /// Returns true if the file of a VM's first disk exists. The default is for drivers that do not know
@@ -127,6 +138,12 @@ pub trait Driver: Send + Sync {
     /// Turns the folder of a replica into that of a volume, or into that of this VM, which then counts as stopped. A
     /// folder that is in the way goes to [`Place::SetAside`](crate::Place::SetAside).
     fn promote(&self, _id: &str, _vm: Option<&Launch>) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Turns the folder of a volume, or that of a VM whose guest has ended, into that of a replica. It replaces the folder
+    /// of an earlier replica, and does nothing if the disk has no folder.
+    fn demote(&self, _id: &str, _is_vm: bool) -> Result<(), GuestError> {
         Err(GuestError::Unsupported)
     }
 

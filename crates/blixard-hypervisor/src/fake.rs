@@ -3,7 +3,8 @@
 //!
 //! Its state is on disk like that of the real driver, so it survives a restart of the process, and another process can
 //! control it. A fake guest is ready at once, echoes the input on its console, obeys a stop at once, and shuts down
-//! when a user types `poweroff`. Its disk has no file, and exists once a run has started in its folder.
+//! when a user types `poweroff`. Its disk has no file, and exists once a run has started in its folder. Its
+//! replica is an empty file. A guest that executes nothing keeps every lease.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -17,7 +18,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::driver::{
-    Capabilities, ConsoleError, Driver, LaunchError, ListError, LogError, RemoveError, SettleError, StopError,
+    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
+    StopError,
 };
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, now_ms, read_record, write_record};
@@ -25,6 +27,8 @@ use crate::launch::Launch;
 use crate::log::{self, LogChunk, LogPosition, LogSpan, LogWriter};
 use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
+use crate::permit::LeaseTerms;
+use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::released::deprecated_launch_methods;
 use crate::root::Root;
 use crate::spec::LAZY_SOCKET;
@@ -296,8 +300,51 @@ impl Driver for FakeDriver {
     }
 
     fn has_disk(&self, vm: &str) -> bool {
-        let folder = self.shared.folder(vm).filter(|folder| folder.path().join(RUN_FILE).exists());
+        let folder = self
+            .shared
+            .folder(vm)
+            .filter(|folder| [RUN_FILE, DISK_FILE].iter().any(|file| folder.path().join(file).exists()));
         folder.and_then(|folder| folder.launch().ok()?).is_some_and(|launch| !launch.disks.is_empty())
+    }
+
+    fn enforce_lease(&self, vm: &str, epoch: u64, _: &LeaseTerms) -> Result<(), GuestError> {
+        let seen = self.shared.observe(&mut self.shared.lock(), vm);
+        seen.filter(|seen| is_running(seen) && seen.epoch == epoch).map(drop).ok_or(GuestError::NotRunning)
+    }
+
+    fn read_point(
+        &self,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<GuestActivity, GuestError> {
+        let tracking = tracking.filter(|tracking| tracking.is_replica).ok_or(GuestError::Unsupported)?;
+        let (bytes, is_incremental) = (launch.disks.iter().find_map(|disk| disk.bytes), !tracking.since.is_empty());
+        sink(Piece::Disk { volume: None, bytes: bytes.unwrap_or(0), chunks: 0, is_incremental })?;
+        Ok(GuestActivity::Running)
+    }
+
+    fn read_stored(
+        &self,
+        _: &StoredDisk,
+        _: Option<&Tracking>,
+        _: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<(), GuestError> {
+        Ok(())
+    }
+
+    fn write_stored(
+        &self,
+        disk: &StoredDisk,
+        content: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError> {
+        let folder = self.shared.root.stored(disk.place, &disk.id)?;
+        content.collect::<io::Result<Vec<_>>>().and_then(|_| folder.create())?;
+        Ok(std::fs::write(folder.path().join(DISK_FILE), [])?)
+    }
+
+    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
+        Ok(self.shared.root.promote(id, vm)?)
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {

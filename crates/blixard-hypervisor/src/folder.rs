@@ -16,6 +16,7 @@ use crate::exit::ExitRecord;
 use crate::identity::ProcessIdentity;
 use crate::launch::Launch;
 use crate::observed::{Accelerator, Halt};
+use crate::permit::LeaseTerms;
 use crate::qmp::Settling;
 use crate::released::StoredLaunch;
 
@@ -102,6 +103,12 @@ pub(crate) struct Plan {
     /// True if `machine.json` belongs to this run.
     #[serde(default)]
     pub(crate) has_machine_record: bool,
+    /// True if the hypervisor inherits a third monitor after the sockets. A node of an earlier release plans none.
+    #[serde(default)]
+    pub(crate) has_pause_monitor: bool,
+    /// Present for a guest that starts paused.
+    #[serde(default)]
+    pub(crate) lease: Option<LeaseTerms>,
 }
 
 /// State that a guard records while it runs.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::permit::LeaseTerms;
 use crate::spec::{
     BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, MEMORY_MIB_MIN, PORTS_MAX, PortForward, Seed, SpecError, VCPUS_MAX,
     VM_ID_CHARS_MAX, ensure, is_vm_id,
@@ -55,6 +56,8 @@ pub struct Launch {
     /// Public ssh key of an authority. With it, the first boot lets certificates of that authority log in as root
     /// through a tunnel, and installs the guest agent. It needs a seed.
     pub login_authority: Option<String>,
+    /// Lease under which the guest runs from its start. It stays paused until a permit covers it.
+    pub lease: Option<LeaseTerms>,
 }
 
 /// Linux kernel that is started directly.
@@ -125,6 +128,7 @@ impl Launch {
             uuid: None,
             seed: None,
             login_authority: None,
+            lease: None,
         }
     }
 

@@ -11,6 +11,7 @@
 //! - [`Driver::start`], [`stop`](Driver::stop), [`kill`](Driver::kill) and [`remove`](Driver::remove) change vms.
 //! - [`settle`](Driver::settle) switches a guest from the image server to the image file, once the file is complete.
 //! - [`read_point`](Driver::read_point) and [`restore_point`](Driver::restore_point) copy and replace a VM's disks.
+//! - [`enforce_lease`](Driver::enforce_lease) lets a guest execute only while a [`PermitFile`] allows it.
 //! - Volumes and replicas have folders of their own: see [`Place`].
 //! - [`list`](Driver::list) returns the state of all vms, and [`wait_change`](Driver::wait_change) blocks until it may
 //!   have changed.
@@ -22,8 +23,8 @@
 //!
 //! ```text
 //! node ──launch──> guard ──owns──> qemu          the guard has a session of its own and outlives the node
-//!   │                │  └─ monitor and serial console: private socket pairs
-//!   ├─ control.sock ─┤     one JSON order per line: stop, kill, settle
+//!   │                │  └─ two monitors and the serial console: private socket pairs
+//!   ├─ control.sock ─┤     one JSON order per line: stop, kill, settle, enforce, release
 //!   ├─ console.sock ─┘     raw bytes, several viewers
 //!   └─ monitor.sock, agent.sock ──> qemu         tunnels and live changes; the agent in the guest
 //! ```
@@ -95,6 +96,7 @@ mod nbd;
 mod observe;
 mod observed;
 mod order;
+mod permit;
 mod point;
 mod process;
 mod qemu;
@@ -114,10 +116,12 @@ pub use driver::{
 };
 pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
+pub use host::watchdog::{Watchdog, is_shutting_down};
 pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
 pub use launch::{Disk, Kernel, Launch, NetworkCard, Volume};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
+pub use permit::{LeaseTerms, PermitFile, boot_time_ms};
 pub use point::{CHUNK_BYTES, GuestActivity, Piece, Place, StoredDisk, Tracking};
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};

@@ -1,4 +1,4 @@
-//! Root folder of a driver, with one folder per vm: lists vms, locks one vm, deletes one vm.
+//! Root folder of a driver, with one folder per vm: lists vms, locks one vm, moves and deletes its folder.
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
@@ -7,7 +7,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::folder::Folder;
+use crate::exit::ExitRecord;
+use crate::folder::{Folder, now_ms};
+use crate::launch::Launch;
+use crate::observed::ExitReason;
 use crate::point::Place;
 use crate::spec::is_vm_id;
 
@@ -72,6 +75,44 @@ impl Root {
         locks.entry(vm.to_owned()).or_default().clone()
     }
 
+    /// Turns the folder of a replica into that of a volume or of a VM. A folder that is in the way is set aside.
+    pub(crate) fn promote(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
+        let vm_lock = self.vm_lock(id);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (replica, target) = (self.stored(Place::Replicas, id)?, self.idle_folder(id, vm.is_some())?);
+        if let Some(launch) = vm {
+            write_as_stopped(&replica, launch)?;
+            replica.mark_disk()?;
+        }
+        if target.exists() {
+            rename(target.path(), &Place::SetAside.folder(&self.path).join(format!("{id}-{}", now_ms())))?;
+        }
+        rename(replica.path(), target.path())
+    }
+
+    /// Turns the folder of a volume or of a VM into that of a replica, unless it has none.
+    pub(crate) fn demote(&self, id: &str, is_vm: bool) -> io::Result<()> {
+        let vm_lock = self.vm_lock(id);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (replica, source) = (self.stored(Place::Replicas, id)?, self.idle_folder(id, is_vm)?);
+        if !source.exists() {
+            return Ok(());
+        }
+        if replica.exists() {
+            fs::remove_dir_all(replica.path())?;
+        }
+        rename(source.path(), replica.path())
+    }
+
+    /// Returns the folder of a volume, or that of a VM without a guard. It need not exist.
+    fn idle_folder(&self, id: &str, is_vm: bool) -> io::Result<Folder> {
+        let Some(folder) = self.folder(id).filter(|_| is_vm) else { return self.stored(Place::Volumes, id) };
+        if folder.exists() && folder.lock()?.is_none() {
+            return Err(io::Error::other("the guest of an earlier placement still runs"));
+        }
+        Ok(folder)
+    }
+
     /// Deletes a vm's folder with its content.
     pub(crate) fn delete(&self, vm: &str) -> io::Result<()> {
         let removed = self.path.join(format!("{REMOVED_PREFIX}{vm}"));
@@ -82,4 +123,18 @@ impl Root {
         File::open(&self.path)?.sync_all()?;
         fs::remove_dir_all(&removed)
     }
+}
+
+/// Renames durably, and creates the folder that gets the new name.
+pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    let parents = [to.parent(), from.parent(), to.parent().and_then(Path::parent)];
+    parents[0].map_or(Ok(()), |parent| Folder::new(parent.to_owned()).create())?;
+    fs::rename(from, to)?;
+    parents.into_iter().flatten().try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+/// Writes the records of a VM whose run has not begun.
+pub(crate) fn write_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
+    folder.write_exit(&ExitRecord::new(launch.epoch, launch.run, ExitReason::Stopped, now_ms(), 0))?;
+    folder.write_launch(launch)
 }

@@ -137,6 +137,9 @@ pub struct NodeConfig {
     /// Path of the QEMU to run. Without one, it is `qemu-system-x86_64` in `PATH`, or `/usr/libexec/qemu-kvm`.
     #[serde(default)]
     pub qemu: Option<PathBuf>,
+    /// Device of a hardware watchdog, which resets the host if it cannot pause its protected guests.
+    #[serde(default)]
+    pub watchdog: Option<PathBuf>,
     /// Resources that the node offers to vms.
     pub capacity: CapacityConfig,
     /// Timing and thresholds of consensus.
@@ -209,6 +212,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("witness", Kind::Switch, "false"),
     ("hypervisor", Kind::Text, "'qemu'"),
     ("qemu", Kind::Text, ""),
+    ("watchdog", Kind::Text, ""),
     ("capacity.vcpus", Kind::Number, ""),
     ("capacity.memory_mib", Kind::Number, ""),
     ("capacity.disk_mib", Kind::Number, ""),

@@ -6,6 +6,7 @@
 
 mod agent;
 pub mod api;
+mod availability;
 mod catalogs;
 pub mod config;
 mod dashboard;

@@ -33,6 +33,7 @@ use blixard_hypervisor::{Driver, FakeDriver, QemuDriver, QemuOptions};
 
 use crate::api::join::JoinRefusal;
 use crate::api::server::HostChecks;
+use crate::availability::Availability;
 use crate::config::{HypervisorKind, NodeConfig};
 use crate::http::{self, Stage};
 use crate::logs::Logs;
@@ -104,6 +105,7 @@ pub struct Node {
     tasks: Tasks,
     core: CoreServices,
     transfers: Transfers,
+    availability: Availability,
     signals: Signals,
     registry: PathBuf,
     cluster: ClusterId,
@@ -182,8 +184,8 @@ impl Node {
         if let Some(limit) = sd_notify::watchdog_enabled() {
             tasks.keep("watchdog", &services.core.metrics, move |metrics| watchdog::feed(metrics, limit));
         }
-        let Services { core, transfers, signals, logs, data, .. } = services;
-        Ok(Self { tasks, core, transfers, signals, registry, cluster: me.cluster, logs, data })
+        let Services { core, transfers, availability, signals, logs, data, .. } = services;
+        Ok(Self { tasks, core, transfers, availability, signals, registry, cluster: me.cluster, logs, data })
     }
 
     /// Returns the path of the registry file, by which tools on this host find the node.
@@ -205,14 +207,15 @@ impl Node {
     /// returns, the next process can use the port and the files.
     pub async fn shutdown(self) {
         tracing::info!("stopping");
-        let Self { mut tasks, core, transfers, logs, data, .. } = self;
+        let Self { mut tasks, core, transfers, availability, logs, data, .. } = self;
         // The process that recovers its cluster keeps running, and systemd would end it after this message.
         if core.raft.pending_rewrite().is_none() {
             // Without systemd this call does nothing.
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
         }
+        availability.prepare_stop().await;
         tasks.end().await;
-        drop(tasks);
+        drop((tasks, availability));
         tracing::debug!("background tasks have stopped");
         transfers.shutdown().await;
         drop(transfers);

@@ -15,12 +15,13 @@ use blixard_core::{
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
+use super::guards;
 use super::member::Raft;
 use super::planted::Planted;
 use super::process::HostInstant;
 use super::runtime::{self, wall_clock};
 use super::thread::lock;
-use super::world::{Guests, World, id};
+use super::world::{Guests, World, exited, id};
 
 /// Longest interval between two reconciliations when nothing changes.
 const TICK: Duration = Duration::from_secs(1);
@@ -29,12 +30,9 @@ const RELEASE_PERCENT: u64 = 3;
 /// Shortest interval between two reconciliations.
 const RECONCILE_EVERY: Duration = Duration::from_millis(20);
 
-fn exited(reason: &str, requested: bool, at: UnixMs) -> LocalVmState {
-    LocalVmState::Exited { clean: requested, requested, reason: reason.into(), at, ran_ms: 60_000 }
-}
-
 /// Ends all guests of a host.
 pub(crate) fn power_lost(world: &World, number: u64) {
+    guards::power_lost(world, number);
     let ended = world.with_host(number, |host| {
         let mut ended = Vec::new();
         for (vm, found) in &mut host.guests.vms {
@@ -101,6 +99,7 @@ fn observe(world: &World, number: u64, agent_state: &Mutex<AgentState>, begun: H
         view.disks = host.guests.vms.keys().copied().map(DiskId::of_vm).collect();
         view.images = host.guests.images.iter().map(|image| (*image, LocalImage::Complete)).collect();
     });
+    view.halted = guards::paused_guests(world, number);
     let mut agent_state = lock(agent_state);
     view.images.extend(agent_state.fetches.clone());
     for image in &agent_state.leaving {
@@ -208,17 +207,26 @@ fn carry_out(world: &Arc<World>, number: u64, agent_state: &Arc<Mutex<AgentState
         Action::DropImage { image } => drop(world.with_host(number, |host| host.guests.images.remove(&image))),
         // The release of a copy comes first. The next reconciliation checks whether the vm can still be launched.
         Action::Launch { .. } if !lock(agent_state).leaving.is_empty() => {}
-        Action::Launch { vm, epoch, run, restarts } => order(
-            vm,
-            Order::Launch,
-            Box::new(move |world| {
-                let state = LocalVmState::Running { stopping: false, since: wall_clock() };
-                world.with_host(number, |host| {
-                    host.guests.vms.insert(vm, LocalVm { epoch, run, restarts, state, for_ms: 0 })
-                });
-                world.with_oracle(|oracle| oracle.guest_starts(number, vm));
-            }),
-        ),
+        Action::Launch { vm, epoch, run, restarts } => {
+            let protection = |raft: Raft| raft.read(|state| Some(state.availability.protections.get(&vm)?.number));
+            let protection = world.raft_of(number).and_then(|(raft, _)| protection(raft));
+            order(
+                vm,
+                Order::Launch,
+                Box::new(move |world| {
+                    let state = LocalVmState::Running { stopping: false, since: wall_clock() };
+                    world.with_host(number, |host| {
+                        host.guests.vms.insert(vm, LocalVm { epoch, run, restarts, state, for_ms: 0 })
+                    });
+                    if world.failover.is_some() {
+                        world.with_oracle(|oracle| oracle.tally.launches += 1);
+                        guards::launch(world, number, vm, epoch, protection);
+                    } else {
+                        world.with_oracle(|oracle| oracle.guest_starts(number, vm));
+                    }
+                }),
+            );
+        }
         Action::Stop { vm, .. } => stop(world, number, vm),
         Action::Kill { vm } => order(
             vm,

@@ -95,7 +95,7 @@ fn pause_for_a_while(world: &Arc<World>, number: u64) {
     }));
 }
 
-fn cut(world: &Arc<World>, from: u64, to: u64) {
+pub(crate) fn cut(world: &Arc<World>, from: u64, to: u64) {
     world.with_oracle(|oracle| {
         oracle.tally.cuts += 1;
         oracle.note(&format!("cut from {from} to {to}"));
@@ -103,7 +103,7 @@ fn cut(world: &Arc<World>, from: u64, to: u64) {
     world.network.cut(from, to);
 }
 
-fn isolate(world: &Arc<World>, number: u64) {
+pub(crate) fn isolate(world: &Arc<World>, number: u64) {
     for other in world.numbers().into_iter().filter(|other| *other != number) {
         cut(world, number, other);
         cut(world, other, number);
@@ -111,7 +111,7 @@ fn isolate(world: &Arc<World>, number: u64) {
 }
 
 /// Transfers the leadership to a node, as before a planned stop.
-async fn transfer_leadership_to(world: &Arc<World>, to: u64) {
+pub(crate) async fn transfer_leadership_to(world: &Arc<World>, to: u64) {
     for number in world.numbers() {
         let Some((raft, process)) = world.raft_of(number) else { continue };
         if raft.view().is_leader() && number != to && raft.view().voters.contains(&id(to)) {

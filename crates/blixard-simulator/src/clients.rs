@@ -24,7 +24,7 @@ const TIMEOUTS: [Duration; 2] = [Duration::from_secs(12), Duration::from_secs(4)
 const VMS_MAX: usize = 16;
 
 /// Result of a write, as the client sees it.
-enum Written {
+pub(crate) enum Written {
     Done(Outcome),
     /// The write did not take effect, and never will.
     Not,
@@ -32,7 +32,7 @@ enum Written {
 }
 
 /// Sends a command through a node.
-async fn write(world: &Arc<World>, from: u64, through: u64, command: Command) -> Written {
+pub(crate) async fn write(world: &Arc<World>, from: u64, through: u64, command: Command) -> Written {
     let (drops_forwards, reports_failures_as_done) =
         (world.is_planted(Planted::DroppedForward), world.is_planted(Planted::FailureIsDone));
     let asking = world.ask(from, through, move |raft: Raft| async move {
@@ -57,7 +57,7 @@ fn nodes(world: &World) -> Vec<u64> {
     world.numbers().into_iter().filter(is_set_up).collect()
 }
 
-fn any_node(world: &World) -> u64 {
+pub(crate) fn any_node(world: &World) -> u64 {
     world.rng.pick(&nodes(world)).copied().unwrap_or(1)
 }
 
@@ -70,7 +70,7 @@ fn request(world: &World) -> Option<RequestKey> {
 }
 
 /// Builds a command of the client. In the product the node sets the time; here its value does not matter.
-fn client_command(world: &World, change: Change) -> Command {
+pub(crate) fn client_command(world: &World, change: Change) -> Command {
     Command { request: request(world), at: UnixMs(1_800_000_000_000), by: Actor::Client(USER), change }
 }
 
@@ -167,7 +167,7 @@ fn definition(world: &World, name: VmName) -> VmDefinition {
 }
 
 /// Returns the definition of a vm in the replica of some node, if that has the feature level to change it.
-fn known_definition(world: &World, vm: VmId) -> Option<VmDefinition> {
+pub(crate) fn known_definition(world: &World, vm: VmId) -> Option<VmDefinition> {
     let (raft, _) = world.raft_of(any_node(world))?;
     raft.read(|state| {
         let vm = state.vms.get(&vm).filter(|_| state.level >= FeatureLevel::THIRD)?;

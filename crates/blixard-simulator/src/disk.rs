@@ -128,6 +128,12 @@ impl Disk {
         *lock(&self.shared.busy_until)
     }
 
+    /// Lets no flush complete for this time.
+    pub(crate) fn stall(&self, time: std::time::Duration) {
+        let mut busy_until = lock(&self.shared.busy_until);
+        *busy_until = (*busy_until).max(virtual_ns() + u64::try_from(time.as_nanos()).unwrap_or(0));
+    }
+
     /// Opens a file, and creates it when it is missing.
     pub(crate) fn open(&self, name: &str) -> File {
         let content = lock(&self.files).entry(name.to_owned()).or_default().clone();

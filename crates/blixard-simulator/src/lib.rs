@@ -8,6 +8,8 @@
 //! the state of the cluster. At the end all faults are lifted; the cluster must work again and all members must agree
 //! on one state.
 //!
+//! Every third seed runs the scenario of `failover/` instead, with protected VMs and their guards.
+//!
 //! It does not run iroh, the blob store, hypervisors, the admission of joining nodes, the control API or the agent's
 //! own loop: those depend on sockets, threads and files. `node.rs` and `agent.rs` hold small stand-ins for admission
 //! and for the agent's loop.
@@ -19,6 +21,9 @@ mod agent;
 mod chaos;
 mod clients;
 mod disk;
+mod failover;
+mod fleet;
+mod guards;
 mod member;
 mod network;
 mod node;
@@ -71,7 +76,8 @@ pub fn run(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
 }
 
 async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
-    let world = World::new(seed, HOSTS, planted);
+    let has_failover = planted.map_or(seed.is_multiple_of(3), Planted::concerns_failover);
+    let world = World::new(seed, HOSTS, planted, has_failover.then_some(failover::HOOKS));
     world.with_host(1, |host| host.guests.hold(node::image().id));
     node::start(&world, 1, StartMode::Create);
     let first = *world.rng.pick(&[3, 3, 4, 5]).expect("the list has members");
@@ -79,6 +85,30 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
     let members_min = usize::from(world.rng.percent(70)) + 2;
     // A cluster that is still being created has no data to lose, so the faults begin after 2 s.
     SimRuntime::sleep(Duration::from_secs(2)).await;
+    if has_failover {
+        // One fault of this scenario takes several seconds.
+        failover::run(&world, Duration::from_secs(2 * seconds)).await;
+        recover(&world).await;
+        failover::settle(&world).await;
+    } else {
+        run_clients(&world, members_min, seconds).await;
+        recover(&world).await;
+    }
+    for number in world.numbers() {
+        if let Some(running) = world.with_host(number, |host| host.running.take()) {
+            node::gather_panics(&world, number, &running.process);
+            running.process.end();
+        }
+    }
+    world.with_oracle(|oracle| Report {
+        history: oracle.history(),
+        tally: oracle.tally,
+        violations: std::mem::take(&mut oracle.violations),
+    })
+}
+
+/// Runs clients, an operator and faults for this time.
+async fn run_clients(world: &Arc<World>, members_min: usize, seconds: u64) {
     let users = (1..=4).map(|client| SimRuntime::spawn(registers(world.clone(), client)));
     let mut tasks: Vec<_> = users.collect();
     tasks.push(SimRuntime::spawn(vms(world.clone())));
@@ -92,18 +122,6 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
             world.with_oracle(|oracle| oracle.violation(format!("the simulator itself failed: {error}")));
         }
     }
-    recover(&world).await;
-    for number in world.numbers() {
-        if let Some(running) = world.with_host(number, |host| host.running.take()) {
-            node::gather_panics(&world, number, &running.process);
-            running.process.end();
-        }
-    }
-    world.with_oracle(|oracle| Report {
-        history: oracle.history(),
-        tally: oracle.tally,
-        violations: std::mem::take(&mut oracle.violations),
-    })
 }
 
 /// Lifts all faults, then checks that the cluster accepts writes again and that all members have the same state.

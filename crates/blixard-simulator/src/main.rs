@@ -27,7 +27,7 @@ fn show(seed: u64, report: &Report) {
     let tally = report.tally;
     println!(
         "seed {seed}: history {:016x}, {} written, {} unknown, {} failed, {} read, {} entries, {} crashes, {} torn, \
-         {} cuts, {} pauses, {} joins, {} removals, {} launches, {} releases",
+         {} cuts, {} pauses, {} joins, {} removals, {} launches, {} releases, {} failovers",
         report.history,
         tally.acknowledged,
         tally.unknown,
@@ -41,7 +41,8 @@ fn show(seed: u64, report: &Report) {
         tally.joins,
         tally.removals,
         tally.launches,
-        tally.releases
+        tally.releases,
+        tally.failovers
     );
     for violation in report.violations.iter().take(5) {
         println!("    violation: {violation}");

@@ -35,11 +35,15 @@ pub(crate) type Raft = blixard_consensus::Raft<Simulated>;
 /// Called for each applied entry, with its index, the hash of its content in the log, and the state after it.
 pub(crate) type Observer = Arc<dyn Fn(u64, [u8; 32], &State) + Send + Sync>;
 
+/// Called for each command that is appended to the log.
+pub(crate) type OnAppend = Arc<dyn Fn(Command) + Send + Sync>;
+
 /// Additions to one simulated node: the bug to inject, if any, and the observer.
 #[derive(Clone)]
 pub(crate) struct Hooks {
     pub(crate) planted: Option<Planted>,
     pub(crate) observer: Observer,
+    pub(crate) on_append: OnAppend,
 }
 
 /// Opens the stores in two files, and joins the group that they name, if any.
@@ -59,7 +63,7 @@ pub(crate) async fn start(
         settings.enable_leader_restore = None;
     }
     let stores = Stores { log: log.clone(), machine: machine.clone() };
-    let log = FaultyLog { log, planted: hooks.planted, vote: Arc::default() };
+    let log = FaultyLog { log, planted: hooks.planted, on_append: hooks.on_append.clone(), vote: Arc::default() };
     Raft::assemble(node, settings, link, stores, Applier { machine, hooks }, log, metrics).await
 }
 
@@ -68,6 +72,7 @@ pub(crate) async fn start(
 struct FaultyLog {
     log: LogStore<Simulated>,
     planted: Option<Planted>,
+    on_append: OnAppend,
     /// A vote that is kept only in memory. This is the bug [`Planted::ForgottenVote`].
     vote: Arc<Mutex<Option<Vote>>>,
 }
@@ -125,6 +130,12 @@ impl RaftLogStorage<Group<Simulated>> for FaultyLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let entries = entries.into_iter().inspect(|entry| {
+            if let EntryPayload::Normal(logged) = &entry.payload {
+                Command::decode(&logged.0).into_iter().for_each(&*self.on_append);
+            }
+        });
+        let entries = Vec::from_iter(entries);
         self.log.append(entries, callback).await
     }
 

@@ -120,9 +120,16 @@ async fn run(world: Arc<World>, number: u64, key: EndpointId, process: Arc<Proce
     let observer = Arc::new(move |index: u64, entry: [u8; 32], state: &blixard_core::State| {
         if let Some(world) = weak_world.upgrade() {
             world.with_oracle(|oracle| oracle.applied(id(number), index, entry, state));
+            world.with_fleet(|fleet| fleet.applied(index, state));
         }
     });
-    let hooks = Hooks { planted: world.planted, observer };
+    let weak_world = Arc::downgrade(&world);
+    let on_append = Arc::new(move |command| {
+        if let Some((hooks, world)) = weak_world.upgrade().and_then(|world| Some((world.failover?, world))) {
+            (hooks.on_append)(&world, number, command);
+        }
+    });
+    let hooks = Hooks { planted: world.planted, observer, on_append };
     let raft = match member::start(id(number), raft_config(), Arc::new(link), files, hooks).await {
         Ok(raft) => raft,
         Err(error) => {
@@ -145,12 +152,20 @@ async fn run(world: Arc<World>, number: u64, key: EndpointId, process: Arc<Proce
     }
     world.with_host(number, |host| host.is_member = true);
     drop(process.spawn(leader::run(raft.clone(), Arc::new(Metrics::default()))));
+    if let Some(hooks) = world.failover {
+        (hooks.start_tasks)(&world, &raft, number);
+    }
     drop(process.spawn(agent::run(world.clone(), raft, number)));
 }
 
 async fn propose(raft: &Raft, by: Actor, change: Change) {
     let command = Command { request: None, at: wall_clock(), by, change };
     while raft.propose(&command).await.is_err() {}
+}
+
+/// Proposes a change in the name of a node. Returns true if it was applied or rejected.
+pub(crate) async fn propose_once(raft: &Raft, change: Change) -> bool {
+    raft.propose(&Command { request: None, at: wall_clock(), by: Actor::Node(raft.view().node), change }).await.is_ok()
 }
 
 async fn create_cluster(world: &Arc<World>, raft: &Raft, number: u64, key: EndpointId) {

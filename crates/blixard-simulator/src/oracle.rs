@@ -57,6 +57,8 @@ pub struct Tally {
     pub launches: u64,
     /// Copies of images that nodes gave up.
     pub releases: u64,
+    /// Replicas that have become the disks of their VMs.
+    pub failovers: u64,
 }
 
 #[derive(Default)]

@@ -2,7 +2,7 @@
 //! storage, network and requests; the product has no switch for any of them.
 
 /// A bug that the simulator can plant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// Disks report a flush as done without doing it.
     NoFsync,
@@ -32,11 +32,31 @@ pub enum Planted {
     NoCopiesCheck,
     /// A node that needs disk space removes a copy without asking the cluster.
     RemovesUnasked,
+    /// No timer kills a guest whose guard is stopped.
+    NoTimer,
+    /// A lease counts from its answer, and not from its request.
+    LeaseFromAnswer,
+    /// A new leader does not wait for the grants of earlier ones.
+    NoWaitInNewTerm,
+    /// The leader has no margin for clocks that run at other rates.
+    NoClockMargin,
+    /// The leader grants a lease while it writes the fence.
+    GrantsDuringFence,
+    /// A fence is forwarded to the next leader.
+    ForwardedFence,
+    /// The leader grants a lease to any holder.
+    HolderIgnored,
+    /// The leader grants a lease to a node that has not applied its fence.
+    LeaseEpochIgnored,
+    /// A guard resumes a guest after a full disk without a look at the lease.
+    ResumeAfterFullDisk,
+    /// A replica confirms a point before it has flushed it.
+    ConfirmedBeforeFlush,
 }
 
 impl Planted {
     /// All bugs.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 24] = [
         Self::NoFsync,
         Self::ForgottenVote,
         Self::StaleRead,
@@ -51,7 +71,22 @@ impl Planted {
         Self::CommittedAhead,
         Self::NoCopiesCheck,
         Self::RemovesUnasked,
+        Self::NoTimer,
+        Self::LeaseFromAnswer,
+        Self::NoWaitInNewTerm,
+        Self::NoClockMargin,
+        Self::GrantsDuringFence,
+        Self::ForwardedFence,
+        Self::HolderIgnored,
+        Self::LeaseEpochIgnored,
+        Self::ResumeAfterFullDisk,
+        Self::ConfirmedBeforeFlush,
     ];
+
+    /// Returns true for a bug that only the scenario with protected VMs can find.
+    pub(crate) fn concerns_failover(self) -> bool {
+        self >= Self::NoTimer
+    }
 
     /// Returns the bug's name on the command line.
     pub fn name(self) -> &'static str {
@@ -70,6 +105,16 @@ impl Planted {
             Self::CommittedAhead => "committed-ahead",
             Self::NoCopiesCheck => "no-copies-check",
             Self::RemovesUnasked => "removes-unasked",
+            Self::NoTimer => "no-timer",
+            Self::LeaseFromAnswer => "lease-from-answer",
+            Self::NoWaitInNewTerm => "no-wait-in-new-term",
+            Self::NoClockMargin => "no-clock-margin",
+            Self::GrantsDuringFence => "grants-during-fence",
+            Self::ForwardedFence => "forwarded-fence",
+            Self::HolderIgnored => "holder-ignored",
+            Self::LeaseEpochIgnored => "lease-epoch-ignored",
+            Self::ResumeAfterFullDisk => "resume-after-full-disk",
+            Self::ConfirmedBeforeFlush => "confirmed-before-flush",
         }
     }
 }

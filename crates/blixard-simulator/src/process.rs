@@ -42,6 +42,11 @@ impl Hardware {
         u64::try_from(u128::from(virtual_ns) * u128::from(self.rate_ppm) / u128::from(RIGHT_PPM)).unwrap_or(u64::MAX)
     }
 
+    /// Returns the milliseconds since the host has booted.
+    pub(crate) fn boot_ms(&self) -> u64 {
+        self.shown_ns(virtual_ns()) / 1_000_000
+    }
+
     /// Returns the first virtual time at which its monotonic clock shows at least `shown_ns`.
     fn virtual_ns(&self, shown_ns: u64) -> u64 {
         let exact = (u128::from(shown_ns) * u128::from(RIGHT_PPM)).div_ceil(u128::from(self.rate_ppm));

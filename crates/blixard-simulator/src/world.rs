@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use blixard_consensus::{Incoming, Link, Outgoing};
-use blixard_core::{EndpointId, ImageId, LocalVm, NodeId, VmId};
+use blixard_core::{Command, EndpointId, ImageId, LocalVm, LocalVmState, NodeId, UnixMs, VmId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::AsyncRuntime;
@@ -15,6 +15,7 @@ use openraft_rt_sim::SimRuntime;
 use tokio::io::AsyncWriteExt;
 
 use super::disk::Disk;
+use super::fleet::Fleet;
 use super::member::Raft;
 use super::network::Network;
 use super::oracle::Oracle;
@@ -24,6 +25,7 @@ use super::rng::SeededRng;
 use super::thread::lock;
 
 /// Largest error of a clock's rate, in parts per million. That is far worse than any quartz, as under a bad hypervisor.
+/// Leases have to bear twice as much.
 const SKEW_PPM: u64 = 50_000;
 /// Largest error of a wall clock, in milliseconds, as on a host without a time service.
 const WALL_ERROR_MS: u64 = 600_000;
@@ -54,6 +56,11 @@ impl Guests {
     }
 }
 
+/// Returns the state of a guest that has ended.
+pub(crate) fn exited(reason: &str, requested: bool, at: UnixMs) -> LocalVmState {
+    LocalVmState::Exited { clean: requested, requested, reason: reason.into(), at, ran_ms: 60_000 }
+}
+
 /// A host and everything on it.
 pub(crate) struct Host {
     pub(crate) hardware: Arc<Hardware>,
@@ -66,6 +73,13 @@ pub(crate) struct Host {
     pub(crate) guests: Guests,
 }
 
+/// Additions to each node in the scenario with protected VMs. Tasks of the node's process call them, with its number.
+#[derive(Clone, Copy)]
+pub(crate) struct FailoverHooks {
+    pub(crate) start_tasks: fn(&Arc<World>, &Raft, u64),
+    pub(crate) on_append: fn(&Arc<World>, u64, Command),
+}
+
 pub(crate) struct World {
     pub(crate) planted: Option<Planted>,
     pub(crate) rng: SeededRng,
@@ -73,6 +87,8 @@ pub(crate) struct World {
     hosts: Mutex<BTreeMap<u64, Host>>,
     oracle: Mutex<Oracle>,
     faults_ended: Mutex<bool>,
+    pub(crate) failover: Option<FailoverHooks>,
+    fleet: Mutex<Fleet>,
 }
 
 /// Derives the key of a node.
@@ -85,11 +101,14 @@ fn key(number: u64, setups: u8) -> EndpointId {
 
 impl World {
     /// Creates the hosts, on which nothing runs yet.
-    pub(crate) fn new(seed: u64, hosts: u64, planted: Option<Planted>) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, hosts: u64, planted: Option<Planted>, failover: Option<FailoverHooks>) -> Arc<Self> {
         let rng = SeededRng::new(seed);
         let network = Network::new(rng.between(0, u64::MAX - 1));
         let host = |number: u64| {
             let rate_ppm = rng.between(RIGHT_PPM - SKEW_PPM, RIGHT_PPM + SKEW_PPM);
+            let is_extreme = failover.is_some() && rng.percent(80);
+            let extreme_ppm = if rate_ppm < RIGHT_PPM { RIGHT_PPM - 2 * SKEW_PPM } else { RIGHT_PPM + 2 * SKEW_PPM };
+            let rate_ppm = if is_extreme { extreme_ppm } else { rate_ppm };
             let ahead_ms = rng.between(0, WALL_ERROR_MS);
             let disk = Disk::new(rng.between(0, u64::MAX - 1), planted == Some(Planted::NoFsync));
             let hardware = Arc::new(Hardware { number, rate_ppm, ahead_ms, disk });
@@ -104,6 +123,8 @@ impl World {
             hosts: Mutex::new(hosts),
             oracle: Mutex::default(),
             faults_ended: Mutex::default(),
+            failover,
+            fleet: Mutex::default(),
         })
     }
 
@@ -114,6 +135,10 @@ impl World {
     /// Calls `action` with the oracle, which stays locked meanwhile: `action` must not wait for anything.
     pub(crate) fn with_oracle<T>(&self, action: impl FnOnce(&mut Oracle) -> T) -> T {
         action(&mut lock(&self.oracle))
+    }
+
+    pub(crate) fn with_fleet<T>(&self, action: impl FnOnce(&mut Fleet) -> T) -> T {
+        action(&mut lock(&self.fleet))
     }
 
     pub(crate) fn with_host<T>(&self, number: u64, action: impl FnOnce(&mut Host) -> T) -> T {
@@ -230,7 +255,8 @@ impl Link for SimLink {
             }
             let [(mut send, receive), (answer, request)] = world.network.stream(&process, &there);
             send.write_u8(kind).await?;
-            drop(there.spawn(async move { raft.serve_stream(Box::new(answer), Box::new(request)).await }));
+            let key = self.key;
+            drop(there.spawn(async move { raft.serve_stream_of(key, Box::new(answer), Box::new(request)).await }));
             Ok((Box::new(send) as Outgoing, Box::new(receive) as Incoming))
         };
         opening.boxed()

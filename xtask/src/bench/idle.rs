@@ -20,6 +20,8 @@ const WATCH: Duration = Duration::from_secs(15);
 const GOAL_MIB: f64 = 64.0;
 /// Highest allowed processor time of the leader and of another node, as percentages of one processor.
 const GOAL_PERCENTS: (f64, f64) = (1.0, 0.5);
+/// Highest allowed processor time that the protection of VMs adds to a node.
+const GOAL_PROTECTION_PERCENT: f64 = 0.3;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let series = |system: &str| {
@@ -29,7 +31,9 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let (mut ours, mut theirs) = (series("blixard"), series("etcd"));
     let size = request.idle_nodes;
     let mut sent = Samples::of("blixard: traffic sent by an idle node", "B/s");
+    let mut protection = Samples::of("blixard: more processor time of the busiest node with protected VMs", "%");
     for run in 1..=request.runs {
+        protection.add(protection_percent(request)?);
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_HYPERVISOR", "fake");
         scale::form(&mut cluster, size)?;
@@ -59,14 +63,44 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         }
         drop(etcd);
         cluster.shut_down()?;
-        println!("bench: run {run}: {}", Samples::newest_values(&[&ours[0], &ours[1], &sent, &theirs[0], &theirs[1]]));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&[&ours[0], &ours[1], &sent, &protection, &theirs[0], &theirs[1]])
+        );
     }
     let goals = Goal::at_most("memory of an idle node, largest", ours[0].max(), GOAL_MIB)
         .into_iter()
         .chain(Goal::at_most("processor time of an idle node, largest", ours[1].max(), GOAL_PERCENTS.0))
         .chain(Goal::at_most("processor time of an idle node, median", ours[1].median(), GOAL_PERCENTS.1))
+        .chain(Goal::at_most(
+            "more processor time with protected VMs, median",
+            protection.median(),
+            GOAL_PROTECTION_PERCENT,
+        ))
         .collect();
-    Ok(Results { all: ours.into_iter().chain([sent]).chain(theirs).collect(), goals })
+    Ok(Results { all: ours.into_iter().chain([sent, protection]).chain(theirs).collect(), goals })
+}
+
+/// Compares the nodes of three VMs with replicas, first with `--ha` and then without it. Returns the largest difference.
+fn protection_percent(request: &Request) -> Result<f64> {
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
+    cluster.set("BLIXARD_HYPERVISOR", "fake");
+    super::failover_vm::start_with_vms(&mut cluster, 3)?;
+    let pids = (1..=3).map(|node| cluster.pid(node)).collect::<Result<Vec<_>>>()?;
+    let percents = |settle: Duration| {
+        request.interrupt.wait(settle)?;
+        let before = usages(&pids)?;
+        request.interrupt.wait(WATCH * 2)?;
+        anyhow::Ok(Vec::from_iter(usages(&pids)?.iter().zip(&before).map(|(it, before)| it.cpu_percent_since(before))))
+    };
+    let with = percents(SETTLE)?;
+    for name in cluster.ask(1, &["vm", "list", "-o", "name"])?.lines() {
+        cluster.ask(1, &["vm", "set", name, "--ha=off", "--replicas", "1"])?;
+    }
+    // A node renews its lease for half a minute after its last protection has ended.
+    let without = percents(SETTLE * 3 + Duration::from_secs(1))?;
+    cluster.shut_down()?;
+    Ok(with.iter().zip(without).map(|(with, without)| with - without).fold(f64::MIN, f64::max))
 }
 
 pub(super) fn usages(pids: &[u32]) -> Result<Vec<Usage>> {

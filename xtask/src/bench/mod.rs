@@ -11,6 +11,7 @@ mod comparators;
 mod dashboard;
 mod etcd;
 mod failover;
+mod failover_vm;
 mod formation;
 mod hop;
 mod idle;
@@ -102,6 +103,11 @@ const BENCHES: &[Bench] = &[
         run: failover::run,
     },
     Bench {
+        name: "failover-vm",
+        about: "from kill -9 of a host to the restart of its protected VMs; needs root",
+        run: failover_vm::run,
+    },
+    Bench {
         name: "boot",
         about: "from `vm create` to the guest's ready line, compared with bare QEMU",
         run: boot::run,
@@ -183,7 +189,7 @@ const BENCHES: &[Bench] = &[
 
 /// Runs one benchmark.
 pub fn run(name: Option<&str>, runs: u32, dev: bool, idle_nodes: u64, swarm: SwarmSize) -> Result<()> {
-    let list = || BENCHES.iter().map(|bench| format!("\n  {:<10} {}", bench.name, bench.about)).collect::<String>();
+    let list = || BENCHES.iter().map(|bench| format!("\n  {:<11} {}", bench.name, bench.about)).collect::<String>();
     let Some(bench) = BENCHES.iter().find(|bench| Some(bench.name) == name) else {
         match name {
             None => bail!("choose a benchmark:{}", list()),

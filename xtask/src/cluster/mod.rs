@@ -207,6 +207,27 @@ impl Cluster {
         Ok(())
     }
 
+    /// Kills a node with its guards and guests, as the loss of its host does.
+    pub(crate) fn kill_host(&mut self, id: u64) -> Result<()> {
+        self.kill(id)?;
+        processes::kill_all(&self.data_dir(id))
+    }
+
+    /// Waits until this many VMs are protected. Returns all VMs.
+    pub(crate) fn wait_for_protection(&mut self, asked: u64, count: usize) -> Result<Vec<serde_json::Value>> {
+        self.wait_for("the protection of the VMs", |cluster| {
+            let vms = array(&cluster.ask_json(asked, &["vm", "list"])?, "")?.clone();
+            let protections = Vec::from_iter(vms.iter().map(|vm| &vm["options"]["protection"]));
+            let protected = protections.iter().filter(|it| it["is_protected"] == true).count();
+            ensure!(
+                protected == count,
+                "{protected} are protected: {:?}",
+                protections.iter().find(|it| it["gap"].is_object())
+            );
+            Ok(vms)
+        })
+    }
+
     /// Repeats `check` until it succeeds. Returns its last error after the time limit. The wait ends early when a node
     /// has ended by itself or the user interrupts the task.
     pub(crate) fn wait_for<T>(&mut self, what: &str, check: impl FnMut(&Self) -> Result<T>) -> Result<T> {

@@ -155,5 +155,6 @@ for host in 3 2 3; do
     same "$((first - second >= 0 && first - second <= 1 && second > start_count))" 1
     start "$host"
     soon status_has "node $host: whole"
+    soon sh -c 'blixard vm snapshot list db | grep -q before-failover'
     same "$(find /proc/[0-9]*/fd -lname "*/vms/$id/disk.qcow2" -printf '%l\n' 2>/dev/null | grep -c "node$host/" || true)" 0
 done

@@ -49,6 +49,11 @@ impl Client {
         self.get(&format!("{}/replicas", path_of(of))).await
     }
 
+    /// Says what the loss of some nodes would do. Each is a node's number or a zone.
+    pub async fn what_if(&self, lose: &[String]) -> Result<crate::WhatIfView, ClientError> {
+        self.get(&format!("/v1/cluster/what-if?lose={}", super::documents::escaped(&lose.join(",")))).await
+    }
+
     /// Continues a VM or volume from one of its replicas.
     pub async fn fail_over(&self, of: &GroupName, request: &FailOver) -> Result<FailoverView, ClientError> {
         self.call(Method::POST, &format!("{}/failover", path_of(of)), Some(request)).await

@@ -43,6 +43,9 @@ pub struct VmOptionsView {
     /// Its replicas.
     #[serde(default)]
     pub replicas: Vec<CopyView>,
+    /// Its protection; `null` without `ha`.
+    #[serde(default)]
+    pub protection: Option<super::ProtectionView>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

@@ -132,6 +132,9 @@ pub struct FailoverView {
     pub point_at: UnixMs,
     /// True if nothing was written after that instant.
     pub is_current: bool,
+    /// True if the guest certainly does not execute on that node, because its lease has ended.
+    #[serde(default)]
+    pub is_fenced: bool,
 }
 
 impl VolumeView {
@@ -180,6 +183,6 @@ impl ReplicaView {
 impl FailoverView {
     /// Describes a failover from a node that does not answer, to a replica that may lack writes.
     pub fn new(from: Option<NodeId>, to: NodeId, point_at: UnixMs) -> Self {
-        Self { from, from_answers: false, to, point_at, is_current: false }
+        Self { from, from_answers: false, to, point_at, is_current: false, is_fenced: false }
     }
 }

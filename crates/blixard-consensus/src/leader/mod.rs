@@ -50,6 +50,17 @@ fn schedulable_nodes(view: &GroupView, members: &BTreeSet<NodeId>, leader_ms: u6
     (leader_ms >= FIRST_ANSWERS_MS || !members.iter().any(is_unheard)).then_some(heard)
 }
 
+/// Plans with the open nodes that are not set aside. The others get what is left in a later round.
+fn on_steady_nodes<T>(
+    open: Option<&BTreeSet<NodeId>>,
+    set_aside: &BTreeSet<NodeId>,
+    plan: impl Fn(&BTreeSet<NodeId>) -> Vec<T>,
+) -> Vec<T> {
+    let Some(open) = open else { return Vec::new() };
+    let first = if set_aside.is_empty() { Vec::new() } else { plan(&(open - set_aside)) };
+    if first.is_empty() { plan(open) } else { first }
+}
+
 /// Does the leader's work whenever this node leads. Never returns.
 pub async fn run<E: Environment>(raft: Raft<E>, metrics: Arc<Metrics>) {
     futures::future::join(run_rounds(&raft, &metrics), level::raise_to_latest(&raft)).await;
@@ -140,8 +151,8 @@ async fn run_round<E: Environment>(
     let (step, placements, copies, ahead, mut notes) = raft.read(|state| {
         let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
         let raft_view = raft_view(view, leader_term, now);
-        let placements =
-            schedulable_nodes(view, &members, leader_ms).map(|open| state.schedule(&open)).unwrap_or_default();
+        let (open, set_aside) = (schedulable_nodes(view, &members, leader_ms), state.nodes_set_aside(E::wall_clock()));
+        let placements = on_steady_nodes(open.as_ref(), &set_aside, |open| state.schedule(open));
         let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
         let notes = state.plan_notes(&raft_view, view.term);
         let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
@@ -149,9 +160,10 @@ async fn run_round<E: Environment>(
         let ends = ends.map(|(image, node)| Change::EndPrefetch { image, node, is_refused: false });
         let begins = state.plan_prefetches(&steady, E::wall_clock()).into_iter();
         let begins = begins.map(|(image, node, reason)| Change::Prefetch { image, node, reason });
-        let replicas = schedulable_nodes(view, &members, leader_ms).map(|open| state.plan_replicas(&present, &open));
-        let replicas = replicas.into_iter().flatten().map(|(group, nodes)| Change::SetReplicas { group, nodes });
-        let ahead: Vec<Change> = ends.chain(begins).chain(replicas).collect();
+        let replicas = on_steady_nodes(open.as_ref(), &set_aside, |open| state.plan_replicas(&present, open));
+        let replicas = replicas.into_iter().map(|(group, nodes)| Change::SetReplicas { group, nodes });
+        let protections = state.plan_protections(view.voters.len()).into_iter().map(Change::Availability);
+        let ahead: Vec<Change> = protections.chain(ends).chain(begins).chain(replicas).collect();
         (state.plan_membership(&raft_view), placements, state.plan_copies(&present), ahead, notes)
     });
     let placements = placements.into_iter().map(|(id, node, epoch)| {

@@ -164,6 +164,7 @@ impl State {
             | Change::EndJob { .. }
             | Change::SetReplicas { .. }
             | Change::ReportStorage { .. }
+            | Change::Availability(_)
             | Change::RaiseLevel { .. } => return None,
         })
     }

@@ -22,6 +22,8 @@ impl State {
         self.forget_disk_of(id);
         self.logins.unfinished.remove(&id);
         self.points.vms.remove(&id);
+        self.availability.protections.remove(&id);
+        self.storage.salvages.retain(|_, salvage| salvage.vm != id);
         self.drop_replicas_of(DiskId::of_vm(id));
         for volume in self.storage.by_vm.get(&id).cloned().unwrap_or_default() {
             self.release(volume);

@@ -72,6 +72,7 @@ impl State {
             self.check_removal(id)?;
         }
         self.nodes.remove(&id);
+        self.availability.leases.remove(&id);
         while self.removed.len() >= REMOVED_MAX {
             self.removed.pop_front();
         }
@@ -136,6 +137,7 @@ impl State {
         });
         for vm in detached {
             self.guests.remove(&vm);
+            self.availability.protections.remove(&vm);
             self.cancel_jobs(vm, "the VM's node was removed");
             self.assign_volumes(vm);
             self.disks.entry(DiskId::of_vm(vm)).and_modify(|disk| disk.holders.clear());
@@ -152,6 +154,7 @@ impl State {
     /// Forgets what belongs to a VM's disk of which no whole copy is left.
     pub(super) fn forget_own_disk(&mut self, vm: VmId) {
         self.forget_disk_of(vm);
+        self.leave_salvages_of(vm);
         self.drop_replicas_of(DiskId::of_vm(vm));
         self.points.vms.entry(vm).and_modify(|points| points.snapshots.clear());
         self.logins.unfinished.remove(&vm);

@@ -1,11 +1,12 @@
 //! Commands about notifications, and the notifications that follow from other commands.
 
+use crate::AvailabilityEventKind::{Restarted, Stranded};
 use crate::StorageEventKind::{ReplicaBehind, ReplicaCaughtUp};
 use crate::limits::{self, NOTIFICATIONS_MAX, RECIPIENT_URL_BYTES_MAX, RECIPIENTS_MAX, at_most, check_limit};
 use crate::notification::awaits;
 use crate::{
-    Answer, EventKind, NodeId, Notification, Notifications, Outcome, Recipient, RecipientName, Rejection, State,
-    StorageEvent, Topic, UnixMs, VmName,
+    Answer, AvailabilityEvent, EventKind, NodeId, Notification, Notifications, Outcome, Recipient, RecipientName,
+    Rejection, State, StorageEvent, Topic, UnixMs, VmName,
 };
 
 /// Topic of a notification, whether its problem has ended, and its node and vm.
@@ -81,6 +82,9 @@ impl State {
                 // Clients of release 0.2.0 cannot decode a new topic.
                 EventKind::Storage(StorageEvent { of, node, what: what @ (ReplicaBehind | ReplicaCaughtUp) }) => {
                     (Topic::VmFailed, *what == ReplicaCaughtUp, *node, of.vm().cloned())
+                }
+                EventKind::Availability(AvailabilityEvent { node, vm, what: Restarted { .. } | Stranded(_) }) => {
+                    (Topic::VmFailed, false, Some(*node), vm.clone())
                 }
                 _ => continue,
             };

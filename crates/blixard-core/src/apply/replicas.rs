@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use crate::limits::{self, Checked};
 use crate::{
     Answer, Change, DiskGroup, DiskId, EventKind, Failover, GroupName, NodeId, Outcome, Phase, Placement, PointId,
-    PointLogin, Power, Promotion, Rejection, Replica, State, StorageEvent, StorageEventKind, StorageReport, Vm, VmId,
+    PointLogin, Power, Promotion, Rejection, Replica, Salvage, State, StorageEvent, StorageEventKind, StorageReport,
+    Vm, VmId,
 };
 
 impl State {
@@ -17,7 +18,7 @@ impl State {
         self.storage.replicas.get_mut(&disk)?.get_mut(&node).filter(|replica| replica.is_wanted())
     }
 
-    fn forget_replica(&mut self, disk: DiskId, node: NodeId) {
+    pub(super) fn forget_replica(&mut self, disk: DiskId, node: NodeId) {
         if self.storage.replicas.get_mut(&disk).is_some_and(|all| all.remove(&node).is_some() && all.is_empty()) {
             self.storage.replicas.remove(&disk);
         }
@@ -64,6 +65,7 @@ impl State {
             !replicas.is_empty()
         });
         self.storage.promotions.retain(|_, promotion| promotion.node != node);
+        self.storage.salvages.retain(|_, salvage| salvage.at.node != node);
         self.storage
             .volumes
             .values_mut()
@@ -83,6 +85,9 @@ impl State {
             StorageReport::VolumeArrived { volume, releases, promotion } => {
                 return self.report_arrival(*volume, Promotion::new(*promotion, node), *releases);
             }
+            StorageReport::Salvaged(id, point) => return self.report_salvaged(*id, node, point.as_ref()),
+            StorageReport::NotSalvaged(id, reason) => return self.report_not_salvaged(*id, node, reason),
+            StorageReport::Collected(id) => return self.report_collected(*id, node),
             StorageReport::Copied { disks, is_whole } => {
                 for disk in disks {
                     // Without the disk's node, a replica cannot change. An operator decides what it is still worth.
@@ -134,8 +139,15 @@ impl State {
         if !self.replicas_of(group).get(&to).is_some_and(|replica| replica.is_whole()) {
             return Err(Rejection::Impossible(format!("node {to} has no whole replica of {}", group.name)));
         }
-        let fits = group.vm().and_then(|vm| self.vms.get(&vm)).map_or(Ok(()), |vm| self.can_take_over(node, vm));
-        fits.map_err(|reason| Rejection::DoesNotFit { node: to, reason: reason.to_string() })
+        let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) else { return Ok(()) };
+        if self.runs_under_lease(vm) {
+            let name = &group.name;
+            return Err(Rejection::Impossible(format!("{name} is protected, and its node still has a lease: wait")));
+        }
+        if self.is_fenced(to) {
+            return Err(Rejection::Impossible(format!("node {to} is fenced")));
+        }
+        self.can_take_over(node, vm).map_err(|reason| Rejection::DoesNotFit { node: to, reason: reason.to_string() })
     }
 
     pub(super) fn fail_over(&mut self, failover: &Failover) -> Outcome {
@@ -143,26 +155,36 @@ impl State {
         if group.node != failover.from {
             return Err(Rejection::Impossible(format!("{} has changed its node meanwhile", group.name)));
         }
-        if self.storage.promotions.values().any(|promotion| promotion.id == failover.to.id) {
-            return limits::invalid(format!("a promotion with the id {} exists already", failover.to.id));
+        let id = failover.to.id;
+        if self.storage.promotions.values().any(|promotion| promotion.id == id)
+            || self.storage.salvages.contains_key(&id)
+        {
+            return limits::invalid(format!("a promotion with the id {id} exists already"));
         }
         self.check_failover(&group, failover.to.node)?;
 
+        self.add_salvage(&group, failover);
         group.disks.iter().for_each(|disk| self.begin_promotion(disk.id, failover.to));
-        let Some(vm) = group.vm().and_then(|vm| self.vms.get_mut(&vm)) else { return Ok(Answer::Done) };
+        Ok(group.vm().map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
+    }
+
+    /// Gives a VM to another node, without its files.
+    pub(super) fn place_anew(&mut self, id: VmId, node: NodeId) -> Answer {
+        let Some(vm) = self.vms.get_mut(&id) else { return Answer::Done };
         let has_stopped = vm.observed.as_ref().is_some_and(|seen| matches!(seen.phase, Phase::Stopped { .. }));
         if has_stopped && vm.is_run_over() {
             vm.desired.power = Power::Off;
         }
         vm.epoch += 1;
-        (vm.placement, vm.observed) = (Some(Placement { node: failover.to.node, epoch: vm.epoch }), None);
+        (vm.placement, vm.observed) = (Some(Placement { node, epoch: vm.epoch }), None);
 
-        let Vm { id, desired, .. } = *vm;
+        let run = vm.desired.run;
         self.guests.remove(&id);
-        self.disks.entry(group.id).and_modify(|disk| disk.holders.clear());
+        self.disks.entry(DiskId::of_vm(id)).and_modify(|disk| disk.holders.clear());
         self.cancel_jobs(id, "the VM has failed over to another node");
         self.assign_volumes(id);
-        Ok(Answer::Vm { id, run: desired.run })
+        self.move_protection(id, node);
+        Answer::Vm { id, run }
     }
 
     pub(super) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
@@ -216,6 +238,7 @@ impl State {
                 self.replicas_of(&group).get(replica).filter(|known| known.is_behind() != *is_behind)?;
                 (group.name, Some(*replica), if *is_behind { ReplicaBehind } else { ReplicaCaughtUp })
             }
+            Change::ReportStorage { node, report } => return self.salvage_event(*node, report),
             _ => return None,
         };
         Some(EventKind::Storage(StorageEvent { of, node, what }))
@@ -246,7 +269,10 @@ impl State {
             node_of(disk) == Some(Some(*node)) && self.replica(*disk, *node).is_some_and(Replica::is_wanted)
         };
 
+        let is_known = |it: &Salvage| is_member(&it.at.node) && self.vms.contains_key(&it.vm);
+
         let rules = [
+            (storage.salvages.values().all(is_known), "old files belong to an unknown VM or node"),
             (names.len() == storage.volumes.len(), "two volumes have one name"),
             (storage.volumes.values().flat_map(|it| &it.node).all(is_member), "a volume is on an unknown node"),
             (indexed.eq(held.iter().copied()), "the volumes by VM differ from the VMs of the volumes"),

@@ -57,6 +57,7 @@ impl Change {
             | Self::SetReplicas { .. }
             | Self::FailOver(_)
             | Self::ReportStorage { .. }
+            | Self::Availability(_)
             | Self::ReportLogin { .. } => FeatureLevel::THIRD,
         }
     }
@@ -117,6 +118,7 @@ impl Change {
             | Self::EndJob { .. }
             | Self::SetReplicas { .. }
             | Self::ReportStorage { .. }
+            | Self::Availability(_)
             | Self::RaiseLevel { .. } => None,
         }
     }

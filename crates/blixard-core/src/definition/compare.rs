@@ -132,6 +132,9 @@ impl VmDefinition {
             volumes,
             replicas,
             rpo,
+            ha,
+            priority,
+            max_loss: _,
         } = self;
         let disks = disks.iter().map(|DiskDefinition { size }| size);
         let cards = network_cards.iter().map(|CardDefinition { publish }| match sorted(publish) {
@@ -168,6 +171,9 @@ impl VmDefinition {
             Property::new("volumes", Now, sorted(volumes)),
             Property::new("replicas", Now, [replicas]),
             Property::new("rpo", Now, [rpo]),
+            Property::new("ha", Now, [ha]),
+            Property::new("priority", Now, [priority]),
+            Property::new("max_loss", Now, [self.max_loss()]),
         ]
     }
 }

@@ -16,6 +16,8 @@ pub struct Rpo {
 }
 
 impl Rpo {
+    pub(super) const LOSS_MAX_DEFAULT: Self = Self { seconds: 300 };
+
     /// Returns the age in milliseconds.
     pub fn ms(self) -> u64 {
         u64::from(self.seconds) * 1000

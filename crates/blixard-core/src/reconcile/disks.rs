@@ -1,6 +1,6 @@
 //! Reconciliation of the files of VMs on a host.
 //!
-//! A node deletes a VM's files only while the state says that this VM, placed on this node, is being deleted. Any other
+//! A node deletes a VM's disk only while the state says that this VM, placed on this node, is being deleted. Any other
 //! files may hold the newest copy of a disk, for example after a recovery that has lost the last changes of the state.
 
 use super::{Action, LocalView, LocalVm, LocalVmState, Plan};
@@ -45,7 +45,14 @@ pub(super) fn report(vm: VmId, at: Placement, state: &State, local: &LocalView, 
     }
 }
 
-/// Plans the deletion that a user has requested: first the guest ends, then its files are deleted.
+/// Returns true for the folder that a VM without a disk has left behind in a failover. It has only records and logs.
+pub(super) fn is_obsolete(id: VmId, found: &LocalVm, state: &State, local: &LocalView) -> bool {
+    let Some(vm) = state.vms.get(&id).filter(|vm| (1..vm.epoch).contains(&found.epoch)) else { return false };
+    let definition = state.definition(vm);
+    definition.ha && definition.disks.is_empty() && !local.disks.contains(&DiskId::of_vm(id))
+}
+
+/// Plans a deletion: first the guest ends, then its files are deleted.
 pub(super) fn delete(vm: VmId, found: &LocalVm, plan: &mut Plan) {
     match found.state {
         LocalVmState::Busy { .. } => {}

@@ -1,5 +1,6 @@
 //! Reconciliation of the vms on a host.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks};
@@ -47,6 +48,9 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
     let mut needs: Needs = state.vms_copied_to(me).map(|vm| (vm.image(), Need::Copy)).collect();
     let mut boot_slots = BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
     let ids: BTreeSet<VmId> = local.vms.keys().copied().chain(state.vms_on(me).map(|vm| vm.id)).collect();
+    // Guests of a higher priority get the first of the boot slots.
+    let mut ids = Vec::from_iter(ids);
+    ids.sort_by_cached_key(|id| Reverse(state.vms.get(id).map_or(0, |vm| state.definition(vm).priority)));
     for id in ids {
         let here = local.vms.get(&id);
         let placed =
@@ -63,6 +67,7 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
             *known = need.max(*known);
         }
         match (placed, here) {
+            (_, Some(found)) if disks::is_obsolete(id, found, state, local) => disks::delete(id, found, plan),
             (Some((_, at)), Some(found)) if found.epoch > at.epoch => {
                 // The host knows a later placement than the replica, which has to catch up first.
             }
@@ -168,6 +173,7 @@ impl VmContext<'_> {
     fn on(&mut self, found: Option<&LocalVm>) {
         let desired = self.vm.desired.run;
         match found {
+            None if self.definition.ha && self.at.epoch > 1 => self.launch_in_turn(desired, 0),
             None => self.launch(0),
             Some(found) if found.run > desired => {
                 // The replica has to catch up with the launched run first.
@@ -268,12 +274,16 @@ impl VmContext<'_> {
 
     /// Launches a guest that has not failed, once few enough others boot.
     fn resume(&mut self, found: &LocalVm) {
+        self.launch_in_turn(found.run, found.restarts);
+    }
+
+    fn launch_in_turn(&mut self, run: u64, restarts: u32) {
         if *self.boot_slots == 0 {
             self.plan.look_again(self.now.plus_ms(BOOTING_MS / 4));
-            return self.report(found.run, found.restarts, Phase::Preparing, None);
+            return self.report(run, restarts, Phase::Preparing, None);
         }
         *self.boot_slots -= usize::from(self.is_ready());
-        self.launch(found.restarts);
+        self.launch(restarts);
     }
 
     /// Repeats a launch that has failed for a reason of the host. That is no restart, because the guest has not run.

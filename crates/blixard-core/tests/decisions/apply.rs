@@ -382,7 +382,7 @@ fn each_change_requires_its_role() {
         &rare[..],
         &reported,
         &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk", "EndJob"],
-        &["SetReplicas", "ReportStorage"],
+        &["SetReplicas", "ReportStorage", "Availability"],
     ]
     .concat();
     let mut runner = TestRunner::deterministic();

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use blixard_core::{
-    Actor, AuditOperation, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole, ClusterId, Command,
-    ConfigFile, DefineVm, DiskId, DocumentsSecret, Failover, FeatureLevel, Firmware, Job, JobResult, JobTask,
-    LogPosition, LoginSecret, Mebibytes, NodeId, Note, Observed, Phase, PointVolume, PrefetchReason, Promotion,
-    Replica, RestartPolicy, RestoreSource, Revision, SecretHash, Seed, Settings, State, StorageReport, Strategy, Token,
-    TokenId, Topic, UnixMs, VmId, VmSpec,
+    Actor, AuditOperation, AvailabilityChange, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole,
+    ClusterId, Command, ConfigFile, DefineVm, DiskId, DocumentsSecret, Failover, FeatureLevel, Firmware, HolderId, Job,
+    JobResult, JobTask, LogPosition, LoginSecret, Mebibytes, NodeId, Note, Observed, Phase, PointVolume,
+    PrefetchReason, Promotion, Replica, RestartPolicy, RestoreSource, Revision, SecretHash, Seed, Settings, State,
+    StorageReport, Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
@@ -173,6 +173,12 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             UnixMs(7),
         )),
         Change::ReportStorage { node: member, report: StorageReport::Deleted(storage::disk(1), Replica::Retired) },
+        Change::Availability(AvailabilityChange::SetHolder {
+            node: member,
+            epoch: 3,
+            holder: Some(HolderId([5; 16])),
+            length_ms: 3_500,
+        }),
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -239,6 +245,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::SetReplicas { .. } => "set_replicas",
         Change::FailOver(_) => "fail_over",
         Change::ReportStorage { .. } => "report_storage",
+        Change::Availability(_) => "availability",
     }
 }
 
@@ -403,5 +410,12 @@ fn points_keep_their_encoding() {
 fn volumes_and_replicas_keep_their_encoding() {
     let state = storage::state_in_a_failover();
     check("state_storage", &state.encode());
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn leases_and_protections_keep_their_encoding() {
+    let state = crate::availability::state_after_a_move();
+    check("state_availability", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }

@@ -7,6 +7,7 @@
 mod apply;
 mod apply_properties;
 mod audit;
+mod availability;
 mod boot;
 mod cache;
 mod chunks;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Change, Command, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes, NodeId, Observed, Outcome, Phase,
-    PointId, Promotion, Replica, State, StorageReport, Topic, UnixMs, VmDefinition, VmId, VolumeDefinition, VolumeName,
+    Change, Command, Consistency, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes, NodeId, Observed,
+    Outcome, Phase, Point, PointId, Promotion, Replica, State, StorageReport, Topic, UnixMs, VmDefinition, VmId,
+    VolumeDefinition, VolumeName,
 };
 use proptest::prelude::*;
 
@@ -29,11 +30,11 @@ pub(crate) fn define(number: u8, mib: u64, replicas: u8) -> Change {
 /// Files by node and disk. Each has a number that stands for its content.
 type Files = BTreeMap<(NodeId, DiskId), u32>;
 
-struct World {
-    state: State,
+pub(crate) struct World {
+    pub(crate) state: State,
     disks: Files,
     replicas: Files,
-    away: BTreeSet<NodeId>,
+    pub(crate) away: BTreeSet<NodeId>,
     /// Content that each disk must have on its node.
     expected: BTreeMap<DiskId, u32>,
     counter: u32,
@@ -47,20 +48,27 @@ impl World {
         Self { state, disks, replicas, away, expected, counter: 0 }
     }
 
-    fn apply(&mut self, command: &Command) -> Outcome {
+    pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
         let mut before = self.state.clone();
         let outcome = self.state.apply(command);
         assert_eq!(self.state.check(), Ok(()), "after {command:?}");
+        // The old files of a VM that has lost its disk stay for a person.
+        if matches!(command.change, Change::RemoveNode { .. }) {
+            let left = before.storage.salvages.values().map(|it| (it.at.node, DiskId::of_vm(it.vm)));
+            for file in left.filter(|(node, disk)| self.state.replica(*disk, *node).is_none()) {
+                self.replicas.remove(&file);
+            }
+        }
         before.audit = self.state.audit.clone();
         assert!(outcome.is_ok() || before == self.state, "{command:?} was rejected, and has changed the state");
         outcome
     }
 
-    fn ask(&mut self, change: Change) -> Outcome {
+    pub(crate) fn ask(&mut self, change: Change) -> Outcome {
         self.apply(&by_user(5_000, change))
     }
 
-    fn report(&mut self, node: NodeId, report: StorageReport) -> bool {
+    pub(crate) fn report(&mut self, node: NodeId, report: StorageReport) -> bool {
         self.apply(&by_node(node.0, Change::ReportStorage { node, report })).is_ok()
     }
 
@@ -83,14 +91,14 @@ impl World {
         let _ = self.ask(Change::CreateVm { id, name, spec, start: true });
     }
 
-    fn edit(&mut self, vm: u8, change: impl FnOnce(&mut VmDefinition)) -> Outcome {
+    pub(crate) fn edit(&mut self, vm: u8, change: impl FnOnce(&mut VmDefinition)) -> Outcome {
         let Some(found) = self.state.vms.get(&vm_id(vm)) else { return self.ask(Change::StartVm(vm_id(vm))) };
         let mut definition = self.state.definition(found).into_owned();
         change(&mut definition);
         self.ask(Change::DefineVm(Box::new(DefineVm::change(vm_id(vm), definition))))
     }
 
-    fn fail_over(&mut self, id: DiskId, to: u64) -> Outcome {
+    pub(crate) fn fail_over(&mut self, id: DiskId, to: u64) -> Outcome {
         let (group, to) = (self.state.group_for_failover(id), self.promotion(NodeId(to)));
         let from = group.as_ref().and_then(|group| group.node);
         let answer = self.ask(Change::FailOver(Failover::new(id, from, to, UnixMs(1))))?;
@@ -165,6 +173,18 @@ impl World {
                 }
                 StorageReport::Promoted { id: promotion.id, snapshots: Vec::new(), login: None }
             }
+            DiskDuty::Salvage(id) => {
+                let Some(salvage) = self.state.storage.salvages.get(&id).filter(|it| it.saved.is_none()) else {
+                    return;
+                };
+                let is_back =
+                    |disk: &DiskId| self.state.storage.volumes.get(disk).is_some_and(|it| it.node == Some(node));
+                for file in salvage.disks().filter(|disk| !is_back(disk)).map(|disk| (node, disk)) {
+                    self.replicas.extend(self.disks.remove_entry(&file));
+                }
+                StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash)))
+            }
+            DiskDuty::Collect(id) => StorageReport::Collected(id),
             DiskDuty::Replicate(id) => return self.replicate(node, id),
             _ => return,
         };
@@ -197,7 +217,7 @@ impl World {
         }
     }
 
-    fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         for _ in 0..8 {
             self.lead();
             self.present().into_iter().for_each(|node| self.work(node, usize::MAX));
@@ -209,7 +229,7 @@ impl World {
     }
 
     /// Returns four nodes, of which the first has VM 1 with volume 1. Both have a whole replica.
-    fn with_replica() -> Self {
+    pub(crate) fn with_replica() -> Self {
         let mut world = Self::new(4);
         world.create_vm(1, Some(1));
         world.ask(define(1, 100, 0)).unwrap();
@@ -219,11 +239,12 @@ impl World {
     }
 }
 
-const DB: DiskId = DiskId([1; 16]);
+pub(crate) const DB: DiskId = DiskId([1; 16]);
 
 pub(crate) fn state_in_a_failover() -> State {
     let mut world = World::with_replica();
     world.fail_over(DB, 2).unwrap();
+    world.state.storage.salvages.clear();
     world.state
 }
 

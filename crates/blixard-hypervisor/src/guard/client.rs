@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::control::{GuardResponse, Order};
 use crate::folder::{CONTROL_SOCKET, Folder};
+use crate::permit::LeaseTerms;
 
 /// Time limit for an answer. A guard answers within a millisecond, except on an overloaded host.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +26,16 @@ pub(crate) fn order_kill(folder: &Folder) -> io::Result<()> {
 /// Orders a guard to switch its guest to the file of its base. Returns when the guard has begun.
 pub(crate) fn order_settle(folder: &Folder) -> io::Result<()> {
     send(folder, Order::Settle)
+}
+
+/// Orders a guard to put the guest of a placement under the lease. Returns when its timer is set.
+pub(crate) fn order_enforce(folder: &Folder, epoch: u64, terms: LeaseTerms) -> io::Result<()> {
+    send(folder, Order::Enforce { epoch, terms })
+}
+
+/// Orders a guard to end all protections up to a number.
+pub(crate) fn order_release(folder: &Folder, number: u64) -> io::Result<()> {
+    send(folder, Order::Release { number })
 }
 
 fn send(folder: &Folder, order: Order) -> io::Result<()> {

@@ -6,18 +6,22 @@ use std::os::unix::net::{UnixListener, UnixStream};
 
 use serde::{Deserialize, Serialize};
 
+use crate::permit::LeaseTerms;
+
 /// Maximum number of connections. One node sends its orders one at a time, so more connections are an error.
 const CLIENTS_MAX: usize = 16;
-/// Maximum length of an order. The longest valid one has some 50 bytes.
+/// Maximum length of an order. The longest valid one has some 150 bytes.
 const ORDER_BYTES_MAX: usize = 4096;
 
 /// Order to a guard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "order", deny_unknown_fields)]
 pub(super) enum Order {
     Stop { timeout_ms: u64 },
     Kill,
     Settle,
+    Enforce { epoch: u64, terms: LeaseTerms },
+    Release { number: u64 },
 }
 
 /// Answer of a guard to an order.

@@ -13,14 +13,16 @@ use rustix::io::fcntl_dupfd_cloexec;
 use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, Plan};
 use crate::process::Rights;
 
-/// Opens the files and then the sockets of a plan. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
+/// Opens the files and then the sockets of a plan, and adds `last`. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
 /// next number.
-pub(super) fn open(plan: &Plan, rights: &Rights) -> Result<Vec<OwnedFd>, String> {
+pub(super) fn open(plan: &Plan, rights: &Rights, last: impl AsFd) -> Result<Vec<OwnedFd>, String> {
     let files = (FIRST_FILE_FD..).zip(&plan.files).map(|(number, file)| open_one(number, file, rights));
     let sockets = (FIRST_FILE_FD..).skip(plan.files.len()).zip(&plan.sockets).map(|(number, name)| {
         numbered(UnixListener::bind(name).map_err(|error| format!("listen on {name}: {error}"))?, number)
     });
-    files.chain(sockets).collect()
+    let last =
+        (FIRST_FILE_FD..).skip(plan.files.len() + plan.sockets.len()).take(1).map(|number| numbered(&last, number));
+    files.chain(sockets).chain(last).collect()
 }
 
 fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedFd, String> {
@@ -46,7 +48,7 @@ fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedF
 
 fn numbered(opened: impl AsFd, number: i32) -> Result<OwnedFd, String> {
     let fd = fcntl_dupfd_cloexec(opened, number).map_err(|error| format!("open descriptor {number}: {error}"))?;
-    // A guard has one thread and few descriptors. The number is only taken when the guard inherited an open descriptor.
+    // A guard has few descriptors, and one thread so far. The number is only taken when the guard inherited an open descriptor.
     if fd.as_raw_fd() == number { Ok(fd) } else { Err(format!("descriptor {number} is in use")) }
 }
 

@@ -28,6 +28,8 @@ pub(super) struct Health {
     line: Vec<u8>,
     panic: Option<Panic>,
     pause: Option<Pause>,
+    /// Time since which the guard keeps the guest paused, because its node has no lease.
+    awaits_lease_since: Option<Instant>,
     /// True once the guest has reported a panic through its panic device.
     has_reported_panic: bool,
     /// True once the hypervisor has stopped the guest for an error of its own.
@@ -98,8 +100,14 @@ impl Health {
         true
     }
 
+    /// Records that the guard has paused the guest until its node has a lease.
+    pub(super) fn awaits_lease(&mut self, now: Instant) {
+        self.awaits_lease_since.get_or_insert(now);
+    }
+
     /// Records that the hypervisor lets the guest continue.
     pub(super) fn resumed(&mut self, now: Instant) {
+        self.awaits_lease_since = None;
         if let Some(pause) = &mut self.pause {
             pause.resumed_at = Some(now);
         }
@@ -108,6 +116,10 @@ impl Health {
     /// Returns the reason why the guest does not execute, if it does not.
     pub(super) fn halt(&self, now: Instant) -> Option<Halt> {
         let has_lasted = |since: Option<Instant>| since.is_some_and(|since| now >= since + CONFIRM_TIME);
+        if has_lasted(self.awaits_lease_since) {
+            let reason = "the guest is paused because its node has no lease; it continues when a majority grants one";
+            return Some(Halt { reason: reason.to_owned(), is_temporary: true });
+        }
         if let Some(Pause { status, .. }) = self.pause.as_ref().filter(|pause| !has_lasted(pause.resumed_at)) {
             let is_temporary = status == "io-error";
             let reason = if is_temporary {
@@ -124,6 +136,7 @@ impl Health {
     /// Returns the next time at which [`halt`](Health::halt) changes without an event.
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
         let changes = [
+            self.awaits_lease_since,
             self.pause.as_ref().and_then(|pause| pause.resumed_at),
             self.panic.as_ref().and_then(|panic| panic.halted_at),
         ];

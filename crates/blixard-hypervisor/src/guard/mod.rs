@@ -4,8 +4,8 @@
 //! console, writes the console log, accepts orders on `control.sock`, serves viewers on `console.sock`, and records the
 //! end of the run. It never restarts a vm, and it communicates only through the vm's folder.
 //!
-//! It has one thread, one loop, and no memory use that grows with time: see `supervise.rs`. If the guard dies, the
-//! kernel kills the hypervisor (parent death signal), so no guest runs without a guard.
+//! It has one main loop (`supervise.rs`), a thread for the lease (`lease.rs`), and no memory use that grows with time. If
+//! the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without a guard.
 //!
 //! ```text
 //! plan.json ──> starting ──monitor answers──> running ──stop order──> stopping
@@ -20,8 +20,10 @@ mod console;
 mod control;
 mod files;
 mod health;
+mod lease;
 mod orders;
 mod rights;
+mod spawn;
 mod supervise;
 mod thaw;
 
@@ -36,7 +38,7 @@ use nix::fcntl::Flock;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use client::{order_kill, order_settle, order_stop};
+pub(crate) use client::{order_enforce, order_kill, order_release, order_settle, order_stop};
 
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, Plan, now_ms};
@@ -68,8 +70,8 @@ pub(crate) enum Report {
 }
 
 /// Runs the hidden `guard` subcommand; `arguments` are those after `guard` on the command line. Call it first in the
-/// process's main thread, before another thread or an async runtime starts, because the hypervisor dies with the thread
-/// that started it.
+/// process's main thread, before another thread or an async runtime starts, because the guard blocks signals for all
+/// its threads.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let Some(first) = arguments.next() else {

@@ -1,7 +1,7 @@
 //! Main loop of the guard: starts the hypervisor, handles events, and determines the exit reason.
 
 use std::io::{self, Read};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, ChildStderr};
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use super::claim::Claim;
 use super::console::Console;
 use super::control::{Control, GuardResponse, Order};
 use super::health::Health;
+use super::lease::LeaseThread;
 use super::orders::{Orders, Step};
 use super::thaw::Thaw;
-use super::{Isolation, Report, files, launch_timeout, send_report};
+use super::{Isolation, Report, launch_timeout, send_report, spawn};
 use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Plan, now_ms};
 use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::log::LogWriter;
 use crate::observed::{ExitReason, Halt};
-use crate::process;
 use crate::qmp::{Event, Monitor, ShutdownCause};
 
 /// Socket buffer for console output that the guard has not read yet.
@@ -68,6 +68,8 @@ struct Supervisor<'a> {
     orders: Orders,
     health: Health,
     thaw: Thaw,
+    lease: LeaseThread,
+    has_pause_monitor: bool,
     /// Content of the record of a halt.
     recorded_halt: Option<Halt>,
     /// Time limit for the first answer of the hypervisor.
@@ -134,15 +136,7 @@ impl<'a> Supervisor<'a> {
         let log = LogWriter::open(folder.path()).map_err(context("open the console log"))?;
         let console = Console::new(serial, CONSOLE_SOCKET, log).map_err(context("listen on console.sock"))?;
         let monitor = Monitor::new(monitor, plan.settling.clone()).map_err(context("prepare the monitor"))?;
-        let mut child = process::spawn_hypervisor(
-            &plan.program,
-            &plan.argv,
-            OwnedFd::from(monitor_theirs),
-            OwnedFd::from(serial_theirs),
-            files::open(plan, &isolation.rights)?,
-            &isolation.rights,
-        )
-        .map_err(|error| cannot_start(plan, &isolation, &error))?;
+        let (lease, mut child) = spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
 
         let watched = ProcessIdentity::of(child.id()).and_then(|identity| {
             // The id of a child process is not reused before `wait`, so the handle belongs to the hypervisor.
@@ -196,6 +190,8 @@ impl<'a> Supervisor<'a> {
             orders: Orders::default(),
             health: Health::default(),
             thaw: Thaw::default(),
+            lease,
+            has_pause_monitor: plan.has_pause_monitor,
             recorded_halt: None,
             launch_timeout: launch_timeout(plan.settling.is_some()),
             shutdown: None,
@@ -299,11 +295,20 @@ impl<'a> Supervisor<'a> {
     }
 
     fn read_orders(&mut self, index: usize) {
-        let Supervisor { control, orders, record, folder, monitor, .. } = self;
+        let Supervisor { control, orders, record, folder, monitor, lease, has_pause_monitor, .. } = self;
         control.serve(index, |order| {
             match order {
                 Order::Stop { timeout_ms } => apply_stop(orders, record, folder, Duration::from_millis(timeout_ms)),
                 Order::Kill => orders.kill(),
+                Order::Enforce { .. } if !*has_pause_monitor => {
+                    return GuardResponse::Refused("an earlier release has started the guest".to_owned());
+                }
+                Order::Enforce { epoch, terms } => {
+                    if epoch != record.epoch || !lease.enforce(terms) {
+                        return GuardResponse::Refused("no lease covers the guest".to_owned());
+                    }
+                }
+                Order::Release { number } => lease.release(number),
                 Order::Settle => {
                     // Cleared before the answer, so that the driver then reads the result of this attempt only.
                     if record.unsettled.take().is_some() || !record.lazy {
@@ -330,6 +335,7 @@ impl<'a> Supervisor<'a> {
                     self.monitor.cancel_points();
                     self.orders.paused(Instant::now());
                 }
+                Event::Stopped(status) if self.lease.has_caused(&status) => self.health.awaits_lease(Instant::now()),
                 Event::Stopped(status) => {
                     if self.health.stopped(status) {
                         self.orders.stop(Instant::now(), Duration::ZERO);
@@ -421,6 +427,7 @@ impl<'a> Supervisor<'a> {
             match step {
                 Step::PressPowerButton => self.monitor.press_power_button(),
                 Step::Quit => self.monitor.quit(),
+                Step::Resume if self.has_pause_monitor => self.lease.retry_write(),
                 Step::Resume => self.monitor.resume(),
                 // This fails only for a process that has ended, which the loop detects next.
                 Step::Kill => drop(self.hypervisor.kill()),
@@ -452,19 +459,6 @@ fn apply_stop(orders: &mut Orders, record: &mut GuardRecord, folder: &Folder, ti
         record.stopping = true;
         // The record is only displayed; the order is valid without it.
         let _ = folder.write_guard(record);
-    }
-}
-
-/// Returns the error for a program that did not start. A guest with a user of its own may lack permissions that root
-/// has.
-fn cannot_start(plan: &Plan, isolation: &Isolation, error: &io::Error) -> String {
-    let program = plan.program.display();
-    match &isolation.rights.account {
-        Some(account) if error.kind() == io::ErrorKind::PermissionDenied => format!(
-            "start {program}: {error}; the guest runs as user {}, so others must be allowed to run the program",
-            account.id
-        ),
-        _ => format!("start {program}: {error}"),
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod cgroup;
 pub(crate) mod kvm;
 mod tsc;
+pub(crate) mod watchdog;
 
 use std::ffi::OsString;
 use std::io;

@@ -41,7 +41,8 @@ pub(super) struct CommandLine {
 }
 
 /// Returns QEMU's arguments and the files that it inherits. Its monitor is on descriptor 0 and its serial console on
-/// descriptor 1; both are sockets. The listening sockets of the second monitor and of the guest agent follow the files.
+/// descriptor 1; both are sockets. The listening sockets of the second monitor and of the guest agent follow the files,
+/// and then the socket of the third monitor.
 pub(super) fn command_line(machine: &Machine, backends: Backends<'_>) -> CommandLine {
     let mut builder = Builder { machine, backends, argv: vec![], drives: Drives::default() };
     builder.board();
@@ -214,7 +215,11 @@ impl Builder<'_> {
             self.option("chardev", format!("socket,id={chardev},fd={fd},server=on,wait=off"));
         }
         self.option("mon", "chardev=monitor1,mode=control");
+        let fd = (FIRST_FILE_FD..).nth(accesses.len() + 2).unwrap_or_default();
+        self.option("chardev", format!("socket,id=monitor2,fd={fd}"));
+        self.option("mon", "chardev=monitor2,mode=control");
 
+        self.argv.extend(self.backends.launch.lease.iter().map(|_| "-S".to_owned()));
         self.argv.extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
     }
 }

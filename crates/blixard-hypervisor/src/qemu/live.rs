@@ -15,9 +15,11 @@ use super::point::{bitmaps, running};
 use super::{QemuDriver, guest_agent};
 use crate::driver::GuestError;
 use crate::folder::{AGENT_SOCKET, Folder, MONITOR_SOCKET};
+use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::launch::Launch;
 use crate::observed::VmState;
+use crate::permit::LeaseTerms;
 use crate::qmp::Session;
 use crate::qmp::commands::{AddClient, BlockResize, Getfd, QueryChardev, QueryStatus, QueryVncServers};
 use crate::spec::{PortForward, Protocol};
@@ -29,10 +31,27 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Attempts to find a free address for a tunnel. A port is taken only if a program listens on it at all addresses.
 const TUNNEL_TRIES: usize = 8;
 
+fn has_pause_monitor(folder: &Folder) -> io::Result<bool> {
+    Ok(folder.plan().map_err(io::Error::other)?.is_some_and(|plan| plan.has_pause_monitor))
+}
+
 impl QemuDriver {
     pub(super) fn running(&self, vm: &str) -> Result<Folder, GuestError> {
         let is_running = self.observe(vm).is_some_and(|seen| matches!(seen.vm.state, VmState::Running(_)));
         self.folder(vm).filter(|_| is_running).ok_or(GuestError::NotRunning)
+    }
+
+    pub(super) fn enforce_running(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError> {
+        let folder = self.running(vm)?;
+        if !has_pause_monitor(&folder)? {
+            return Err(GuestError::NeedsRestart("an earlier release has started the guest"));
+        }
+        Ok(guard::order_enforce(&folder, epoch, terms.clone())?)
+    }
+
+    pub(super) fn release_running(&self, vm: &str, number: u64) -> Result<(), GuestError> {
+        let folder = self.running(vm)?;
+        if has_pause_monitor(&folder)? { Ok(guard::order_release(&folder, number)?) } else { Ok(()) }
     }
 
     pub(super) fn open_tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {

@@ -6,6 +6,7 @@ mod features;
 mod growth;
 pub(crate) mod guest_agent;
 mod hotplug;
+mod kill;
 mod launch;
 mod live;
 mod machine;
@@ -30,7 +31,7 @@ use crate::driver::{
     Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
     StopError,
 };
-use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, GuardRecord, read_record, write_record};
+use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, read_record, write_record};
 use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
@@ -39,6 +40,7 @@ use crate::launch::{Launch, Volume};
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
 use crate::observed::{Halt, ObservedVm, VmState};
+use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::released::deprecated_launch_methods;
 use crate::root::Root;
@@ -46,16 +48,10 @@ use crate::spec::PortForward;
 use features::Features;
 use point::{Pieces, Sink};
 
-/// Time for a guard to record the exit after a kill order. After that the guard is killed.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a guard that no longer accepts orders to write its last record. It only waits for its viewers and the disk.
-const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for switching a guest to another file, which normally takes some milliseconds.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the result of the switch is checked.
 const SETTLE_POLL: Duration = Duration::from_millis(20);
-/// Interval between two attempts to take the lock of a guard without a readable record.
-const LOCK_POLL: Duration = Duration::from_millis(10);
 /// File in the root folder that caches the probe results of the host.
 const PROBE_CACHE: &str = "host.json";
 /// File in the root folder that caches the features of the host's QEMU.
@@ -193,61 +189,12 @@ impl QemuDriver {
         // A full socket already wakes the waiting thread.
         let _ = io::Write::write(&mut &self.wake.0, &[1]);
     }
-
-    /// Ends a run and waits until the guard and the hypervisor are gone. Kills the guard if it does not obey.
-    fn end(&self, folder: &Folder, record: &GuardRecord) -> io::Result<()> {
-        let guard = record.guard.open();
-        let hypervisor = record.hypervisor.open();
-        let ordered = guard::order_kill(folder);
-        if let Some(guard) = guard {
-            // A guard that refuses the order may be about to end, and still has to write its exit record.
-            let timeout = if ordered.is_ok() { KILL_TIMEOUT } else { ENDING_TIMEOUT };
-            if !guard.wait(timeout) {
-                guard.kill()?;
-            }
-            if !guard.wait(KILL_TIMEOUT) {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the guard does not end"));
-            }
-        }
-        match hypervisor {
-            Some(hypervisor) if !hypervisor.wait(KILL_TIMEOUT) => {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the hypervisor does not end"))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn kill_locked(&self, vm: &str) -> Result<(), StopError> {
-        let unknown = || StopError::Unknown { vm: vm.to_owned() };
-        let folder = self.folder(vm).ok_or_else(unknown)?;
-        let ended = match observe(&folder, vm, true).ok_or_else(unknown)?.guard {
-            Some(record) => self.end(&folder, &record),
-            None => end_unrecorded(&folder),
-        };
-        ended.map_err(|source| StopError::Guard { doing: format!("kill vm {vm}"), source })
-    }
 }
 
 /// Finds QEMU with `find`. The default name is also searched at the path that the RHEL family uses.
 fn find_qemu(wanted: &Path, find: fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
     let is_default = wanted == QemuOptions::default().qemu;
     find(wanted).or_else(|| if is_default { find(Path::new(LIBEXEC_QEMU)) } else { None })
-}
-
-/// Ends a guard whose record cannot be read. Its file lock shows whether it is alive.
-fn end_unrecorded(folder: &Folder) -> io::Result<()> {
-    if folder.lock()?.is_some() {
-        return Ok(());
-    }
-    guard::order_kill(folder)?;
-    let deadline = Instant::now() + KILL_TIMEOUT;
-    while folder.lock()?.is_none() {
-        if Instant::now() >= deadline {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the guard does not end"));
-        }
-        std::thread::sleep(LOCK_POLL);
-    }
-    Ok(())
 }
 
 impl Driver for QemuDriver {
@@ -280,6 +227,18 @@ impl Driver for QemuDriver {
 
     fn halt(&self, vm: &str) -> Option<Halt> {
         self.root.folder(vm)?.halt()
+    }
+
+    fn enforce_lease(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError> {
+        self.enforce_running(vm, epoch, terms)
+    }
+
+    fn release_lease(&self, vm: &str, number: u64) -> Result<(), GuestError> {
+        self.release_running(vm, number)
+    }
+
+    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
+        Ok(self.root.demote(id, is_vm).inspect(|()| self.wake())?)
     }
 
     fn read_point(

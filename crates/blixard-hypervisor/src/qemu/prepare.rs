@@ -72,6 +72,8 @@ impl QemuDriver {
             group: cgroup::create(self.options.cgroup_parent.as_deref(), launch),
             lowest_port: launch.network_cards.iter().flat_map(|card| &card.publish).map(|port| port.host_port).min(),
             has_machine_record: true,
+            has_pause_monitor: true,
+            lease: launch.lease.clone(),
         };
         folder.write_plan(&plan).map_err(context("write plan.json"))
     }

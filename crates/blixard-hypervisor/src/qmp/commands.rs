@@ -17,6 +17,7 @@ commands! {
     HumanMonitorCommand "human-monitor-command" { command_line: String } -> String;
 
     QueryStatus "query-status" {} -> Status;
+    Stop "stop" {} -> IgnoredAny;
     Cont "cont" {} -> IgnoredAny;
     SystemPowerdown "system_powerdown" {} -> IgnoredAny;
     SystemWakeup "system_wakeup" {} -> IgnoredAny;

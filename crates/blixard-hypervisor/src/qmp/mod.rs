@@ -15,10 +15,12 @@ mod client;
 pub(crate) mod commands;
 mod message;
 mod monitor;
+mod pause;
 mod session;
 mod settle;
 
 pub(crate) use message::{AGENT_MARK, Request, ShutdownCause, answer_in};
 pub(crate) use monitor::{Event, Monitor, decode};
+pub(crate) use pause::PauseMonitor;
 pub(crate) use session::Session;
 pub(crate) use settle::Settling;

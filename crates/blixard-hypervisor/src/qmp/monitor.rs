@@ -79,7 +79,7 @@ impl Monitor {
         self.execute(&Request::new(&SystemPowerdown {}));
     }
 
-    /// Resumes a paused guest.
+    /// Resumes a paused guest whose hypervisor has no third monitor.
     pub(crate) fn resume(&mut self) {
         self.execute(&Request::new(&Cont {}));
     }

@@ -142,7 +142,11 @@ impl Agent {
             let manifest = manifest.context("the image is no longer in the catalog")?;
             let files = image_files(&agent.inner.images, &agent.inner.disks, vm, &definition, &manifest).await?;
             let numbers = LaunchNumbers { epoch, run, restarts };
-            let launch = agent.inner.raft.read(|state| describe(state, vm, numbers, files));
+            let launch = agent.inner.raft.read(|state| {
+                let mut launch = describe(state, vm, numbers, files)?;
+                launch.lease = state.availability.protections.get(&vm).map(|it| agent.inner.permit.terms(it.number));
+                Some(launch)
+            });
             let launch = launch.context("the vm no longer exists")?;
 
             tracing::info!(%vm, name = %definition.name, epoch, run, restarts, "launching a vm");

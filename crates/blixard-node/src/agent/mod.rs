@@ -35,7 +35,7 @@ use blixard_core::{
     Actor, Ages, Change, Command, ConsensusError, ImageId, LocalImage, LocalVmState, Manifest, NodeId, Note, Order,
     UnixMs, VmId,
 };
-use blixard_hypervisor::{ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm};
+use blixard_hypervisor::{ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile};
 use tokio::sync::Notify;
 
 use crate::lazy::LazyDisks;
@@ -69,6 +69,7 @@ struct Inner {
     transfers: Transfers,
     disks: LazyDisks,
     driver: Arc<dyn Driver>,
+    permit: PermitFile,
     metrics: Arc<Metrics>,
     wake: Notify,
     /// Start of a clock that does not depend on the wall clock.
@@ -139,6 +140,8 @@ pub(crate) struct AgentServices {
     pub(crate) transfers: Transfers,
     pub(crate) disks: LazyDisks,
     pub(crate) driver: Arc<dyn Driver>,
+    /// File with the lease under which protected guests run.
+    pub(crate) permit: PermitFile,
 }
 
 /// Facts about a vm that only this node knows.
@@ -152,7 +155,7 @@ pub(crate) struct LiveVm {
 
 impl Agent {
     pub(crate) fn new(me: NodeId, raft: Raft, agent_services: AgentServices, metrics: Arc<Metrics>) -> Self {
-        let AgentServices { images, transfers, disks, driver } = agent_services;
+        let AgentServices { images, transfers, disks, driver, permit } = agent_services;
         let inner = Inner {
             me,
             raft,
@@ -160,6 +163,7 @@ impl Agent {
             transfers,
             disks,
             driver,
+            permit,
             metrics,
             wake: Notify::new(),
             begun: Instant::now(),
@@ -389,7 +393,8 @@ pub(crate) mod tests {
         let transfers = Transfers::open(&file, 1, images.clone(), Arc::default()).unwrap();
         let disks = LazyDisks::open(&node.dir.join("lazy"), images.clone(), Duration::ZERO, Arc::default()).unwrap();
         let driver = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
-        Agent::new(testing::NODE, raft, AgentServices { images, transfers, disks, driver }, Arc::default())
+        let permit = PermitFile::of(&node.dir).unwrap();
+        Agent::new(testing::NODE, raft, AgentServices { images, transfers, disks, driver, permit }, Arc::default())
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ mod disks;
 mod group;
 mod host;
 mod net;
+mod protection;
 
 use std::time::Duration;
 
@@ -18,12 +19,14 @@ pub(crate) use group::{Group, KeyConflict, Transfer};
 pub(crate) use host::Host;
 pub use host::check_host;
 pub(crate) use net::{Net, Peer};
+pub(crate) use protection::Protection;
 
 /// All collected facts about a node.
 #[derive(Debug, Clone)]
 pub(crate) struct Facts {
     pub(crate) host: Host,
     pub(crate) disks: Disks,
+    pub(crate) protection: Protection,
     /// VMs of this node whose guests may still trust a login secret that was replaced.
     pub(crate) earlier_logins: Vec<VmName>,
     pub(crate) net: Net,
@@ -37,6 +40,7 @@ pub(crate) struct Facts {
 pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = facts.host.findings();
     findings.extend(facts.disks.findings());
+    findings.extend(facts.protection.findings());
     findings.extend(facts.earlier_logins.iter().map(|name| {
         Finding::warning(
             "logins",

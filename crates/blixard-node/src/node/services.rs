@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_consensus::leader;
-use blixard_hypervisor::Driver;
+use anyhow::Context;
+use blixard_consensus::{leader, lease};
+use blixard_hypervisor::{Driver, PermitFile};
 use futures::FutureExt;
 use tokio::net::TcpListener;
 
@@ -25,6 +26,7 @@ use super::{VMS_DIR, driver, host_checks};
 use crate::agent::{Agent, AgentServices};
 use crate::api::join;
 use crate::api::server::{ApiServices, Server};
+use crate::availability::{Availability, AvailabilityServices};
 use crate::catalogs::{CatalogServices, Catalogs};
 use crate::config::NodeConfig;
 use crate::dashboard::Dashboard;
@@ -65,6 +67,7 @@ pub(super) struct Services {
     agent: Agent,
     points: PointWorker,
     replicas: Replicas,
+    pub(super) availability: Availability,
     catalogs: Catalogs,
     history: History,
     pub(super) logs: Logs,
@@ -89,8 +92,14 @@ impl Services {
         let driver = driver(&config, &data)?;
         let read_timeout = Duration::from_secs(config.lazy.patience_s.into());
         let disks = LazyDisks::open(&data.join(LAZY_DIR), images.clone(), read_timeout, metrics.clone())?;
-        let agent_services =
-            AgentServices { images: images.clone(), transfers: transfers.clone(), disks, driver: driver.clone() };
+        let permit = PermitFile::of(data.path()).context("name the file for this node's lease")?;
+        let agent_services = AgentServices {
+            images: images.clone(),
+            transfers: transfers.clone(),
+            disks,
+            driver: driver.clone(),
+            permit: permit.clone(),
+        };
         let agent = Agent::new(config.id, raft.clone(), agent_services, metrics.clone());
         let points = PointWorker::new(PointServices {
             me: config.id,
@@ -110,6 +119,15 @@ impl Services {
             driver: driver.clone(),
             vms: data.join(VMS_DIR),
         });
+        let availability = Availability::new(AvailabilityServices {
+            me: config.id,
+            raft: raft.clone(),
+            agent: agent.clone(),
+            replicas: replicas.clone(),
+            driver: driver.clone(),
+            permit,
+            watchdog: config.watchdog.clone(),
+        })?;
         let catalog_services = CatalogServices {
             raft: raft.clone(),
             transport: transport.clone(),
@@ -136,6 +154,7 @@ impl Services {
             driver: driver.clone(),
             points: points.clone(),
             replicas: replicas.clone(),
+            availability: availability.clone(),
             contact: signals.contact.subscribe(),
             liveness: signals.liveness.clone(),
             metrics,
@@ -157,6 +176,7 @@ impl Services {
             agent,
             points,
             replicas,
+            availability,
             catalogs,
             history,
             logs,
@@ -201,6 +221,13 @@ impl Services {
 
     /// Starts the tasks of a member.
     pub(super) fn start_member_tasks(&self, tasks: &mut Tasks, me: &ThisNode) {
+        tasks.keep("watchdog_device", self, |s| s.availability.run_watchdog());
+        tasks.keep("lease", self, |s| s.availability.hold());
+        tasks.keep("fences", self, |s| lease::fence_nodes(s.core.raft));
+        tasks.keep("failover", self, |s| s.availability.move_vms());
+        tasks.keep("guards", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.availability.instruct_guards())
+        });
         tasks.keep("recovery", self, |s| end_for_recovery(s.core.raft, s.signals.end));
         tasks.keep("store", self, |s| end_when_documents_fail(s.core.documents, s.signals.end));
         tasks.keep("upkeep", &(me.clone(), self.clone()), |(me, s)| {

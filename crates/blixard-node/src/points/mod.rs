@@ -7,9 +7,11 @@
 //! mod.rs       finds jobs and due backups in the state, and reports results
 //! attempt.rs   waits for a job's turn, repeats it, and interrupts it when a guest or a user needs the disk
 //! work.rs      moves the data between the driver and a repository, on a thread of its own
+//! add.rs       adds a snapshot that another node has made
 //! export.rs    streams a disk to a client
 //! ```
 
+mod add;
 mod attempt;
 mod export;
 mod work;

@@ -66,17 +66,19 @@ impl Work<'_> {
         match &job.task {
             JobTask::Snapshot(_) => {
                 let store = self.services.snapshots_of(self.vm);
-                let made = self.make_point(&store, job);
+                let made = self.make_point(&store, job.id, Some(&job.task));
                 if made.is_err() {
                     // The next deletion of a snapshot frees what remains.
                     let _ = store.delete(&[job.id]).and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
                 }
                 made.map(JobResult::Made)
             }
-            JobTask::Backup(target) => self.make_point(&self.backups_on(target)?, job).map(JobResult::Made),
+            JobTask::Backup(target) => {
+                self.make_point(&self.backups_on(target)?, job.id, Some(&job.task)).map(JobResult::Made)
+            }
             JobTask::ScheduledBackup(target) => {
                 let store = self.backups_on(target)?;
-                let point = self.make_point(&store, job)?;
+                let point = self.make_point(&store, job.id, Some(&job.task))?;
                 if let Err(error) = self.prune(&store, target, job.id) {
                     tracing::warn!(vm = %self.vm, %target, %error, "cannot delete expired backups");
                 }
@@ -120,14 +122,15 @@ impl Work<'_> {
         })
     }
 
-    fn make_point(&self, store: &VmStore, job: &Job) -> io::Result<Point> {
+    /// Makes the point of a task, or a temporary snapshot.
+    pub(super) fn make_point(&self, store: &VmStore, id: PointId, task: Option<&JobTask>) -> io::Result<Point> {
         // An earlier attempt may have ended between the manifest and its report.
-        if let Ok(manifest) = store.manifest(job.id) {
+        if let Ok(manifest) = store.manifest(id) {
             return Ok(manifest.point);
         }
 
         let (launch, subject, mark) = (self.launch_of(self.vm)?, self.subject()?, random_id()?);
-        let is_backup = job.task.target().is_some();
+        let is_backup = task.and_then(JobTask::target).is_some();
         let image_files = subject.image_files().into_iter().filter(|_| is_backup);
         let image: Vec<_> = image_files.map(|file| (file, self.services.images.place(file.part.hash))).collect();
 
@@ -152,14 +155,14 @@ impl Work<'_> {
                 return Err(io::Error::other("the guest's logins were rotated meanwhile"));
             }
             let mut manifest =
-                PointManifest::new(Point::new(job.id, instant.unwrap_or_else(clock::now), consistency), mark, subject);
-            manifest.is_scheduled = matches!(job.task, JobTask::ScheduledBackup(_));
+                PointManifest::new(Point::new(id, instant.unwrap_or_else(clock::now), consistency), mark, subject);
+            manifest.is_scheduled = matches!(task, Some(JobTask::ScheduledBackup(_)));
             Ok(manifest)
         })?;
 
         let Point { data_bytes, added_bytes, .. } = manifest.point;
         let read_bytes = self.progress.bytes().0;
-        tracing::info!(vm = %self.vm, task = %job.task, id = %job.id, data_bytes, read_bytes, added_bytes, "made a point");
+        tracing::info!(vm = %self.vm, task = task.map(tracing::field::display), %id, data_bytes, read_bytes, added_bytes, "made a point");
         Ok(manifest.point)
     }
 

@@ -97,6 +97,11 @@ pub(super) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
+fn remove_record_in(folder: &Path) -> io::Result<()> {
+    let path = folder.join(RECORD_FILE);
+    unless_missing(fs::remove_file(&path))?.map_or(Ok(()), |()| sync_parent(&path))
+}
+
 impl ReplicaFiles {
     pub(super) fn folder(&self, place: Place, disk: DiskId) -> PathBuf {
         place.folder(&self.root).join(disk.to_string())
@@ -117,8 +122,14 @@ impl ReplicaFiles {
 
     /// Removes the record of a disk whose file is gone. It must not describe the next file.
     pub(super) fn remove_record(&self, disk: DiskId) -> io::Result<()> {
-        let path = self.folder(Place::Replicas, disk).join(RECORD_FILE);
-        unless_missing(fs::remove_file(&path))?.map_or(Ok(()), |()| sync_parent(&path))
+        remove_record_in(&self.folder(Place::Replicas, disk))
+    }
+
+    /// Turns a volume, or the own disk of a VM, into a replica without a point.
+    pub(super) fn demote(&self, disk: DiskId, is_vm: bool) -> io::Result<()> {
+        let folder = if is_vm { self.root.join(disk.to_string()) } else { self.folder(Place::Volumes, disk) };
+        remove_record_in(&folder)?;
+        self.driver.demote(&disk.to_string(), is_vm).map_err(driver_error)
     }
 
     fn journals(&self, ending: &str) -> io::Result<Vec<PathBuf>> {

@@ -7,16 +7,18 @@
 //! mod.rs       runs the duties; creates, releases, promotes and deletes disks
 //! pull.rs      keeps a replica up to date
 //! source.rs    serves the replicas of this node's disks, and reports those that fall behind
+//! salvage.rs   saves the disks that a failover has left behind
 //! files.rs     records and journals of replicas
 //! wire.rs      the protocol between the two nodes
 //! ```
 
 mod files;
 mod pull;
+mod salvage;
 mod source;
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -24,7 +26,8 @@ use std::time::Duration;
 
 use blixard_consensus::Raft;
 use blixard_core::{
-    Actor, Change, Command, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId, PointId, Replica, StorageReport, VmId,
+    Actor, Change, Command, CopyAge, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId, PointId, Replica, StorageReport,
+    VmId,
 };
 use blixard_hypervisor::{BaseDisk, Driver, Launch, Place, Volume};
 use blixard_repository::{Progress, VmStore};
@@ -50,6 +53,8 @@ const UPDATES_MAX: usize = 8;
 const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
 /// Shortest and longest wait before a duty is repeated.
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// Longest wait for a duty whose attempts each read a whole disk.
+const COLLECT_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Modules that the duties use.
 pub(crate) struct ReplicaServices {
@@ -82,6 +87,8 @@ struct Inner {
     updates: Semaphore,
     locks: Mutex<BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>>,
     receivers: Mutex<source::Receivers>,
+    /// Groups whose node waits for the next point.
+    refreshes: Mutex<BTreeSet<DiskId>>,
     /// Last failure of each duty that is being repeated.
     failures: Mutex<BTreeMap<DiskDuty, String>>,
 }
@@ -95,7 +102,7 @@ impl Replicas {
         let ReplicaServices { me, raft, transport, transfers, agent, points, driver, vms } = services;
         let files = ReplicaFiles { root: vms, driver, recovery: Mutex::default() };
         let (whole_copies, updates) = (Semaphore::new(WHOLE_COPIES_MAX), Semaphore::new(UPDATES_MAX));
-        let (locks, receivers, failures) = Default::default();
+        let (locks, receivers, refreshes, failures) = Default::default();
         let inner = Inner {
             me,
             raft,
@@ -108,6 +115,7 @@ impl Replicas {
             updates,
             locks,
             receivers,
+            refreshes,
             failures,
         };
         Self { inner: Arc::new(inner) }
@@ -156,6 +164,8 @@ impl Replicas {
                 DiskDuty::Release(volume, vm) => self.release(volume, vm).await,
                 DiskDuty::Promote(group) => self.promote(group).await,
                 DiskDuty::Delete(disk) => self.delete(disk).await,
+                DiskDuty::Salvage(id) => self.salvage(id).await,
+                DiskDuty::Collect(id) => self.collect(id).await,
                 _ => return,
             };
             match report {
@@ -169,7 +179,8 @@ impl Replicas {
                     }
                 }
             }
-            tokio::time::sleep(backoff::after(tries, RETRY_WAITS.0, RETRY_WAITS.1)).await;
+            let wait_max = if matches!(duty, DiskDuty::Collect(_)) { COLLECT_WAIT_MAX } else { RETRY_WAITS.1 };
+            tokio::time::sleep(backoff::after(tries, RETRY_WAITS.0, wait_max)).await;
         }
     }
 
@@ -239,12 +250,14 @@ impl Replicas {
         };
 
         let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
-        let (listed, login) = self.inner.raft.read(|state| {
+        let (listed, uncollected, login) = self.inner.raft.read(|state| {
             let listed: Vec<PointId> = state.points_of(vm).snapshots.iter().map(|it| it.point.id).collect();
-            (listed, point.login.map(|login| login_authority::from_point(state, vm, login)))
+            let uncollected = state.uncollected_snapshots(vm, self.inner.me);
+            (listed, uncollected, point.login.map(|login| login_authority::from_point(state, vm, login)))
         });
         let snapshots = tasks::blocking(move || {
-            let (kept, deleted): (Vec<_>, Vec<_>) = store.points()?.into_iter().partition(|id| listed.contains(id));
+            let (kept, deleted): (Vec<_>, Vec<_>) =
+                store.points()?.into_iter().filter(|id| !uncollected.contains(id)).partition(|id| listed.contains(id));
             // The next deletion of a snapshot frees their chunks.
             store.delete(&deleted).map(|()| kept)
         });
@@ -353,6 +366,12 @@ impl Replicas {
         }
     }
 
+    /// Asks a node for the point of its replica of a VM.
+    pub(crate) async fn copy_age(&self, node: NodeId, vm: VmId, limit: Duration) -> Option<CopyAge> {
+        let status = self.status_at(node, DiskId::of_vm(vm), limit).await?;
+        Some(CopyAge::new(status.point?.at, status.age_ms?))
+    }
+
     /// Returns the folders with disks that the state does not place on this node, as paths below the driver's root.
     pub(crate) async fn leftovers(&self) -> Vec<PathBuf> {
         let Inner { raft, me, files, .. } = &*self.inner;
@@ -367,6 +386,9 @@ impl Replicas {
         let is_known = |(place, name): &(Place, String)| {
             let Ok(disk) = name.parse::<DiskId>() else { return false };
             raft.read(|state| match (place, state.replica(disk, *me)) {
+                _ if state.storage.salvages.values().any(|it| it.at.node == *me && it.disks().any(|it| it == disk)) => {
+                    true
+                }
                 (Place::Replicas, replica) => replica.is_some(),
                 (_, Some(Replica::Retired)) => true,
                 _ => state.storage.volumes.get(&disk).is_some_and(|volume| volume.node == Some(*me)),

@@ -1,15 +1,15 @@
 //! Keeps the replica of a group up to date: asks the group's node for a point twice within the RPO, and copies the VM's
 //! snapshots in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::{BlobHash, DiskGroup, DiskId, NodeId, PointId, State, StorageReport, VmId};
 use blixard_hypervisor::{Piece, Place, StoredDisk};
 use blixard_repository::{Object, Progress, VmStore, stream};
-use blixard_runtime::{backoff, tasks};
+use blixard_runtime::{backoff, clock, tasks};
 use blixard_transport::Connection;
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +34,8 @@ struct Wanted {
     source: NodeId,
     version: Option<BlobHash>,
     snapshots: Vec<PointId>,
+    /// Snapshots that only this node has so far.
+    uncollected: Vec<PointId>,
     is_listed_as_whole: bool,
 }
 
@@ -45,8 +47,9 @@ impl Wanted {
         let source = group.node.filter(|node| *node != me && has_all)?;
         let snapshots =
             group.vm().iter().flat_map(|vm| &state.points_of(*vm).snapshots).map(|it| it.point.id).collect();
+        let uncollected = group.vm().map(|vm| state.uncollected_snapshots(vm, me)).unwrap_or_default();
         let is_listed_as_whole = state.replicas_of(&group).get(&me)?.is_whole();
-        Some(Self { version: state.version_at_rest(&group), group, source, snapshots, is_listed_as_whole })
+        Some(Self { version: state.version_at_rest(&group), group, source, snapshots, uncollected, is_listed_as_whole })
     }
 
     fn period(&self) -> Duration {
@@ -95,9 +98,20 @@ impl Replicas {
                 tracing::info!(of = %now.group.name, "a replica is being updated again");
             }
             let is_same = |it: Wanted| Wanted { is_listed_as_whole: now.is_listed_as_whole, ..it } == now;
-            while Instant::now() < next && wanted().is_some_and(is_same) {
+            while Instant::now() < next && wanted().is_some_and(is_same) && !self.refreshes().remove(&id) {
                 tokio::time::sleep_until(next.min(Instant::now() + LOOK_EVERY).into()).await;
             }
+        }
+    }
+
+    fn refreshes(&self) -> MutexGuard<'_, BTreeSet<DiskId>> {
+        self.inner.refreshes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends the wait for the next point of a group, if its own node asks for that.
+    pub(super) fn note_refresh(&self, id: DiskId, node: NodeId) {
+        if self.inner.raft.read(|state| Wanted::of(state, id, self.inner.me)).is_some_and(|it| it.source == node) {
+            self.refreshes().insert(id);
         }
     }
 
@@ -222,7 +236,9 @@ impl Replicas {
             held.insert(disk.id, Held { mark, hashes });
         }
 
+        let asked_at = Some(clock::now());
         let (point, mut incoming) = session.ask(&Request::Point { group: group.id, disks: ids_of(group), held })?;
+        let point = PointInfo { asked_at, ..point };
         let disks = group.disks.iter().zip(&stored).map(|(disk, (file, ..))| (disk.id, file.volume.clone())).collect();
         let mut journal = files.begin_journal(group.id, &JournalHead { point, disks })?;
         if !self.receive(&mut incoming, stored, &mut journal.file, progress)? {
@@ -305,8 +321,8 @@ impl Replicas {
         let (present, mut unwanted) =
             tasks::blocking(move || io::Result::Ok((listed.points()?, listed.points_with_lists()?))).await??;
         unwanted.extend(&present);
-        unwanted.retain(|id| !wanted.snapshots.contains(id));
-        if unwanted.is_empty() && present.len() == wanted.snapshots.len() {
+        unwanted.retain(|id| !wanted.snapshots.contains(id) && !wanted.uncollected.contains(id));
+        if unwanted.is_empty() && wanted.snapshots.iter().all(|id| present.contains(id)) {
             return Ok(());
         }
 
@@ -322,9 +338,9 @@ impl Replicas {
 }
 
 /// Connection to the node of a group, for a blocking thread.
-struct Session {
-    link: Link,
-    connection: Connection,
+pub(super) struct Session {
+    pub(super) link: Link,
+    pub(super) connection: Connection,
 }
 
 impl Session {
@@ -333,7 +349,12 @@ impl Session {
         Ok((answer, Incoming::new(self.link.clone(), send, recv)))
     }
 
-    fn fetch(&self, vm: VmId, objects: &[Object], each: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
+    pub(super) fn fetch(
+        &self,
+        vm: VmId,
+        objects: &[Object],
+        each: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let ((), mut incoming) = self.ask(&Request::Objects { vm, objects: objects.to_vec() })?;
         for object in objects {
             let is_present: Result<(), String> = wire::read_message(&mut incoming)?;

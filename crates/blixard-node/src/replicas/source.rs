@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use blixard_transport::{Connection, RecvStream, SendStream};
 use tokio::task::JoinSet;
 
 use super::wire::{self, ChunkHash, Held, News, Outgoing, PointInfo, Request, Status};
-use super::{Replicas, ids_of};
+use super::{Inner, Replicas, ids_of};
 use crate::login_authority;
 use crate::points::{SCRATCH_RESERVE_BYTES, check_space, driver_error, random_id, receivers_of, replica_receiver};
 
@@ -25,6 +26,8 @@ use crate::points::{SCRATCH_RESERVE_BYTES, check_space, driver_error, random_id,
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval at which the ages of a group's replicas are checked.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
+/// Interval at which a replica is asked for a last point.
+const REFRESH_EVERY: Duration = Duration::from_millis(500);
 /// A replica has fallen behind when it is older than twice the RPO and this time, which covers a restart of a node.
 const BEHIND_MARGIN_MS: u64 = 10_000;
 
@@ -110,8 +113,12 @@ impl Replicas {
             Request::Confirm { group, news } => {
                 wire::answer(own_group(group).map(|_| self.note(group, node, news)).as_ref())
             }
-            Request::Objects { vm, objects } => match own_group(DiskId::of_vm(vm)) {
-                Ok(_) => return self.send_objects(vm, objects, peer, (send, recv)).await,
+            Request::Refresh { group } => {
+                self.note_refresh(group, node);
+                wire::answer(Ok(()))
+            }
+            Request::Objects { vm, objects } => match self.folder_for(vm, node) {
+                Ok(folder) => return self.send_objects(&folder, objects, peer, (send, recv)).await,
                 Err(error) => wire::answer::<()>(Err(&error)),
             },
             Request::Point { group, disks, held } => match own_group(group) {
@@ -131,6 +138,32 @@ impl Replicas {
         group.ok_or_else(|| io::Error::other(format!("node {} does not know of this replica yet", self.inner.me)))
     }
 
+    /// Returns the folder with the snapshots of a VM, for one of its replicas, or for its node after a failover from here.
+    fn folder_for(&self, vm: VmId, node: NodeId) -> io::Result<PathBuf> {
+        let (Inner { raft, me, files, .. }, id) = (&*self.inner, DiskId::of_vm(vm));
+        raft.read(|state| {
+            let has_vm = state.vms.get(&vm).and_then(|vm| vm.placement).is_some_and(|at| at.node == node);
+            if has_vm && !state.uncollected_snapshots(vm, *me).is_empty() {
+                return Ok(files.folder(Place::Replicas, id));
+            }
+            self.group_for(state, id, node).map(|_| files.root.join(vm.to_string()))
+        })
+    }
+
+    /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
+    pub(crate) async fn refresh(&self, vm: VmId) {
+        let (group, asked_at) = (DiskId::of_vm(vm), clock::now());
+        let nodes = self.inner.raft.read(|state| state.vms.get(&vm).map(|vm| state.whole_replicas(vm)));
+        let wait_for = async |node| {
+            let is_new =
+                || self.with_receiver(group, node, |it| it.news.point.is_some_and(|point| point.at > asked_at));
+            while !is_new() && self.ask::<()>(node, &Request::Refresh { group }, WATCH_EVERY).await.is_ok() {
+                tokio::time::sleep(REFRESH_EVERY).await;
+            }
+        };
+        futures::future::join_all(nodes.into_iter().flatten().map(wait_for)).await;
+    }
+
     fn note(&self, group: DiskId, node: NodeId, news: News) {
         self.with_receiver(group, node, |receiver| {
             if !news.has_failed {
@@ -142,13 +175,13 @@ impl Replicas {
 
     async fn send_objects(
         &self,
-        vm: VmId,
+        folder: &Path,
         objects: Vec<Object>,
         peer: EndpointId,
         (mut send, recv): (SendStream, RecvStream),
     ) -> io::Result<()> {
         send.write_all(&wire::answer(Ok(()))?).await.map_err(wire::lost)?;
-        let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
+        let store = VmStore::of_snapshots(folder);
         let mut outgoing = Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv);
         tasks::blocking(move || {
             for object in objects {
@@ -204,7 +237,7 @@ impl Replicas {
                 return Err(io::Error::other(format!("the disks of {} are being changed", group.name)));
             }
             let (version, login) = (state.version_at_rest(&group), login_of(state, &group));
-            Ok((group, PointInfo { mark, at: clock::now(), version, login }, receivers_of(state, id)))
+            Ok((group, PointInfo { mark, at: clock::now(), version, login, asked_at: None }, receivers_of(state, id)))
         })?;
         let mut launch = match group.vm() {
             Some(vm) => Some(self.inner.agent.describe_disks(vm).await.map_err(io::Error::other)?),
@@ -299,7 +332,9 @@ impl Replicas {
         });
         let Some((version, replicas, group, needed)) = found else { return Status::default() };
         if group.node != Some(self.inner.me) {
-            return Status { point: self.own_point(&needed).await, replicas: Vec::new() };
+            let point = self.own_point(&needed).await;
+            let age_ms = point.map(|it| clock::now().since_ms(it.asked_at.unwrap_or(it.at)));
+            return Status { point, age_ms, replicas: Vec::new() };
         }
 
         let mut views = Vec::new();
@@ -321,7 +356,7 @@ impl Replicas {
             };
             views.push(view);
         }
-        Status { point: None, replicas: views }
+        Status { replicas: views, ..Status::default() }
     }
 
     /// Reports the replicas of an own group that fall behind, and those that catch up. Never returns.

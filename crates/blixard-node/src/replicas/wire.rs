@@ -44,6 +44,8 @@ pub(super) enum Request {
     Confirm { group: DiskId, news: News },
     /// Asks a node what it knows of the replicas of a group. The answer is a [`Status`].
     Status { group: DiskId },
+    /// Asks a replica to get its next point now. The answer is `null`.
+    Refresh { group: DiskId },
 }
 
 /// Content that a replica has of a disk.
@@ -73,6 +75,9 @@ pub(crate) struct PointInfo {
     /// Version of its disks, if nothing wrote to them.
     pub(super) version: Option<BlobHash>,
     pub(super) login: Option<PointLogin>,
+    /// Time at which the replica has asked for it, by its own clock.
+    #[serde(default)]
+    pub(super) asked_at: Option<UnixMs>,
 }
 
 impl PointInfo {
@@ -95,6 +100,9 @@ pub(super) struct News {
 pub(crate) struct Status {
     /// The point of the node's own replica.
     pub(crate) point: Option<PointInfo>,
+    /// Its age. No difference between clocks changes it.
+    #[serde(default)]
+    pub(super) age_ms: Option<u64>,
     /// The replicas, if the node has the group itself.
     pub(crate) replicas: Vec<ReplicaView>,
 }

@@ -16,6 +16,7 @@ use super::upgrade;
 use super::values::{self, Ttl, Uses};
 use super::vm::ssh::rotation;
 use super::voters;
+use super::what_if::WhatIf;
 
 /// Commands of `blixard cluster`.
 #[derive(Debug, Subcommand)]
@@ -61,6 +62,12 @@ Run it with the new version of Blixard. The plan leads to the newest version amo
 
 Voters are spread over zones. A label sets the zone of a node: `blixard node --label zone=paris`.")]
     Voters(Voters),
+    /// Show which VMs would restart where after the loss of a node or zone, and how much each would lose now.
+    #[command(after_help = "Examples:
+  blixard cluster what-if --lose 2
+  blixard cluster what-if --lose paris      all nodes with the label zone=paris
+  blixard cluster what-if --lose 2 -o name  the VMs that would stay down")]
+    WhatIf(WhatIf),
     /// Transfer leadership to another voter, for example before the leader's host goes down.
     #[command(after_help = "Examples:
   blixard cluster transfer-leader           to the voter with the most recent log
@@ -241,6 +248,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             }
             output.show(&view, voters::text, |view| voters::of(view).map(|node| node.id).collect())
         }
+        Verb::WhatIf(what_if) => what_if.run(client).await,
         Verb::TransferLeader { to, output } => {
             let leader = client.transfer_leader(to).await?;
             let answer = serde_json::json!({ "leader": leader });

@@ -53,6 +53,7 @@ mod values;
 mod vm;
 mod volume;
 mod voters;
+mod what_if;
 
 use std::ffi::OsString;
 use std::fmt::Write;

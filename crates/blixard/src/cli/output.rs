@@ -218,6 +218,13 @@ impl Table {
         self.rows.push(cells.iter().map(cell).collect());
     }
 
+    /// Removes a column.
+    pub(super) fn remove(&mut self, column: &str) {
+        if let Some(position) = self.rows.first().and_then(|head| head.iter().position(|name| name == column)) {
+            self.rows.iter_mut().for_each(|row| drop(row.remove(position)));
+        }
+    }
+
     /// Returns the table as text, cut to the width of the terminal.
     pub(super) fn render(&self) -> String {
         let width_max = match WIDTH.load(Ordering::Relaxed) {

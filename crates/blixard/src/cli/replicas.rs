@@ -24,7 +24,7 @@ impl FailoverArgs {
         request.to = self.to;
         let plan = client.fail_over(of, &request).await?;
 
-        let host = match plan.from.filter(|_| !plan.from_answers) {
+        let host = match plan.from.filter(|_| !plan.from_answers && !plan.is_fenced) {
             Some(node) if of.vm().is_some() => format!(" If the host of node {node} is still on, {of} runs twice."),
             _ => String::new(),
         };

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
+use blixard_hypervisor::PermitFile;
 use blixard_lab::{Cut, Family, Firewall, Host, Lab, Link};
 use blixard_node::api::Client;
 use blixard_node::transport::Registry;
@@ -431,6 +432,8 @@ impl Drop for Cluster {
         }
         for id in 1..=self.members.len() {
             guests::kill_guests(&self.data_dir(id));
+            // Only a node with protected VMs has this file, which is outside of its data directory.
+            let _ = PermitFile::of(&self.data_dir(id)).and_then(|file| std::fs::remove_file(file.path()));
         }
         if std::thread::panicking() {
             let logs: Vec<String> = (1..=self.members.len()).map(|id| self.log(id)).collect();

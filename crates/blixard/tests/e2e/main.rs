@@ -20,6 +20,7 @@ mod disks;
 mod dns;
 mod doctor;
 mod documents;
+mod failover;
 mod firmware;
 mod forwarding;
 mod full_disk;
@@ -39,6 +40,7 @@ mod network_settings;
 mod node_log;
 mod notifications;
 mod observability;
+mod observer;
 mod openmetrics;
 mod outage;
 mod outside_services;
@@ -48,6 +50,7 @@ mod port_mapping;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;
+mod protection;
 mod random;
 mod reconnect;
 mod recover;

@@ -83,13 +83,15 @@ fn a_vm_and_its_volume_outlive_their_host() {
     guest.await_volume(12);
     assert_eq!(guest.output("dd if=/dev/sda bs=1M skip=3 count=1 2>/dev/null | head -c 5"), "newer");
 
-    // The old host keeps its files. The other replica has no bitmap on the new host, so it is compared.
+    // The old host's files become a snapshot. The other replica has no bitmap on the new host, so it is compared.
     guest.cluster.spawn(3);
     guest.cluster.wait_ready(3);
     guest.write(30, "later");
     guest.await_at_risk(&[0, 0]);
+    eventually("the snapshot", || guest.run("vm snapshot list db").stdout.contains("before-failover-1").then_some(()));
     let findings = guest.cluster.run(3, &["doctor"]).stdout;
-    assert_eq!(findings.matches("belongs to no VM of this node").count(), 2, "{findings}");
+    assert!(!findings.contains("belongs to no VM of this node"), "{findings}");
+    guest.run("vm snapshot delete db before-failover-1 --yes").ends_with(0);
     guest.run("vm stop db").ends_with(0);
     eventually("the last point", || {
         guest.run("vm status db").stdout.contains("node 2: whole, has all data").then_some(())
@@ -136,7 +138,10 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
     assert!(guest.run(&apply).ends_with(0).stdout.contains("volume logs: created"));
     assert_eq!(guest.json(&apply)["volumes"], json!([]));
 
-    // The old host still has an earlier file of the volume, which must be neither used nor lost.
+    // A file of the volume that the cluster does not know must be neither used nor lost.
+    let unknown =
+        guest.cluster.data_dir(3).join("vms/volumes").join(guest.json("volume status data")["id"].as_str().unwrap());
+    fs::create_dir_all(&unknown).and_then(|()| fs::write(unknown.join("disk.qcow2"), "unknown")).unwrap();
     assert!(guest.refusal("volume attach data other", 6).contains("VM db has volume data"));
     guest.run("volume detach data").ends_with(0);
     assert!(guest.refusal("vm snapshot restore db saved", 6).contains("had volume data then"));

@@ -29,6 +29,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         6 => crate::disks::any_report(),
         14 => crate::points::any_change(),
         16 => storage::change(),
+        6 => crate::availability::any_change(any_vm(), node_id()),
         3 => (define(), crate::points::any_source())
             .prop_map(|(vm, source)| Change::DefineVmFrom { vm: Box::new(vm), job: crate::points::id(20), source, volumes: Vec::new() }),
         1 => any_vm().prop_map(|id| Change::DeleteVmAt { id, revision: Revision([0; 16]) }),
@@ -74,6 +75,10 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         Change::SetReplicas { .. } | Change::FailOver(_) | Change::ReportStorage { .. } => {
             storage::adapt(change, by, state);
         }
+        Change::Availability(change) => {
+            crate::availability::adapt(change, state);
+            *by = Actor::Node(first);
+        }
         _ => crate::points::adapt(change, by, state),
     }
 }
@@ -116,7 +121,7 @@ fn define() -> impl Strategy<Value = DefineVm> {
             let (name, image) = (format!("vm-{name}").parse().unwrap(), format!("image-{image}").parse().unwrap());
             let mut definition = VmDefinition::new(name, image);
             definition.memory = Mebibytes(spec.memory_mib);
-            definition.protect = protect && start;
+            (definition.protect, definition.ha) = (protect && start, !protect);
             definition.backup = (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
             (definition.placement.node, definition.placement.require) = (spec.node, spec.require);
             (definition.placement.anti_affinity, definition.placement.strategy) = (spec.anti_affinity, spec.strategy);

@@ -1,6 +1,6 @@
 //! Commands for volumes, replicas and failovers.
 
-use blixard_core::{DiskDuty, DiskId, Failover, Promotion, StorageReport};
+use blixard_core::{Consistency, DiskDuty, DiskId, Failover, Point, Promotion, StorageReport};
 
 use super::*;
 use crate::storage::{define, disk};
@@ -62,6 +62,8 @@ fn result(duty: DiskDuty, node: NodeId, state: &State) -> Option<StorageReport> 
             let id = state.promotion_of(&state.disk_group(group)?)?.id;
             StorageReport::Promoted { id, snapshots: Vec::new(), login: None }
         }
+        DiskDuty::Salvage(id) => StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash))),
+        DiskDuty::Collect(id) => StorageReport::Collected(id),
         _ => return None,
     })
 }

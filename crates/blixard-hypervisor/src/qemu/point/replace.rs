@@ -1,8 +1,7 @@
 //! Writes disks that no guest uses: the restore of a point, the content of a replica, and its promotion.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::path::Path;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -10,11 +9,10 @@ use super::super::QemuDriver;
 use super::stopped::{OpenDisk, create_if_missing, grow_to};
 use super::{Pieces, base_of};
 use crate::disk::overlay;
-use crate::exit::ExitRecord;
-use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE, now_ms, replace_file};
+use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE, replace_file};
 use crate::launch::Launch;
-use crate::observed::ExitReason;
 use crate::point::{Piece, Place, StoredDisk};
+use crate::root::{rename, write_as_stopped};
 
 /// File in which a restore builds a new disk.
 const RESTORED_FILE: &str = "restored.qcow2";
@@ -110,32 +108,9 @@ impl QemuDriver {
     }
 
     pub(in crate::qemu) fn promote_replica(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
-        let vm_lock = self.root.vm_lock(id);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (replica, mut target) = (self.root.stored(Place::Replicas, id)?, self.root.stored(Place::Volumes, id)?);
-        grow_to(&replica, 0)?;
-
-        if let Some(launch) = vm {
-            target = Folder::new(self.root.path().join(id));
-            if target.exists() && target.lock()?.is_none() {
-                return Err(io::Error::other("the guest of an earlier placement still runs"));
-            }
-            write_as_stopped(&replica, launch)?;
-            replica.mark_disk()?;
-        }
-        if target.exists() {
-            rename(target.path(), &Place::SetAside.folder(self.root.path()).join(format!("{id}-{}", now_ms())))?;
-        }
-        rename(replica.path(), target.path())
+        grow_to(&self.root.stored(Place::Replicas, id)?, 0)?;
+        self.root.promote(id, vm)
     }
-}
-
-/// Renames durably, and creates the folder that gets the new name.
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let parents = [to.parent(), from.parent(), to.parent().and_then(Path::parent)];
-    parents[0].map_or(Ok(()), |parent| Folder::new(parent.to_owned()).create())?;
-    fs::rename(from, to)?;
-    parents.into_iter().flatten().try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
 /// Writes the records of a VM that has none, because a disk without them counts as damaged.
@@ -149,9 +124,4 @@ fn record_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
         }
         Ok(None) | Err(_) => write_as_stopped(folder, launch),
     }
-}
-
-fn write_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
-    folder.write_exit(&ExitRecord::new(launch.epoch, launch.run, ExitReason::Stopped, now_ms(), 0))?;
-    folder.write_launch(launch)
 }

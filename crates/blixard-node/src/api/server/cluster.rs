@@ -16,6 +16,9 @@ use blixard_runtime::clock;
 
 /// Time for which a node waits for the leader's answer to its own removal, before it also asks the other members.
 const ASK_MEMBERS_AFTER: Duration = Duration::from_millis(500);
+/// Time for which a forced removal waits for a failover, and the interval at which it checks.
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(15);
+const FAILOVER_POLL: Duration = Duration::from_millis(100);
 
 pub(super) async fn show(
     State(server): State<Server>,
@@ -62,7 +65,22 @@ pub(super) async fn remove(
     Path(node): Path<NodeId>,
     Body(context, request): Body<RemoveNode>,
 ) -> Result<Json<()>, Fault> {
+    if request.force {
+        // After that time, apply says what prevents the removal.
+        let _ = tokio::time::timeout(FAILOVER_WAIT_MAX, await_failover(&server, node)).await;
+    }
     remove_node(&server, context, node, request.force).await.map(Json)
+}
+
+/// Waits until the protected VMs of another node have moved, or cannot move.
+async fn await_failover(server: &Server, node: NodeId) {
+    let is_due = |state: &blixard_core::State| {
+        let is_stranded = |vm| state.availability.protections.get(vm).is_some_and(|it| it.obstacle.is_some());
+        state.movable_vms(&[node].into()).iter().any(|vm| !is_stranded(&vm.id))
+    };
+    while server.inner.raft.read(is_due) && server.inner.me != node {
+        tokio::time::sleep(FAILOVER_POLL).await;
+    }
 }
 
 async fn remove_node(server: &Server, context: RequestContext, node: NodeId, force: bool) -> Result<(), Fault> {

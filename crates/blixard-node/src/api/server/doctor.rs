@@ -11,7 +11,7 @@ use super::state::{HostChecks, Server};
 use super::view::margin;
 use super::{queue, reach};
 use crate::api::join::last_key_conflict;
-use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Net, Peer, Transfer};
+use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Net, Peer, Protection, Transfer};
 use blixard_api::{Fault, PingView, QueuedState, bootstrap};
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
@@ -50,6 +50,7 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     let facts = Facts {
         host,
         disks: disks(&server).await,
+        protection: protection(&server),
         earlier_logins,
         net,
         group,
@@ -59,9 +60,19 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     Ok(Json(Checkup { node: Some(server.inner.me), findings: doctor::evaluate(&facts) }))
 }
 
+fn protection(server: &Server) -> Protection {
+    let vms = server.inner.raft.read(|state| {
+        let is_here = |at: blixard_core::Placement| at.node == server.inner.me;
+        let gaps = state.protection_gaps(|vm| vm.should_run() && vm.placement.is_some_and(is_here));
+        gaps.into_iter().filter_map(|(vm, gap)| Some((state.vms.get(&vm)?.name.clone(), gap))).collect()
+    });
+    Protection { vms, failures: server.inner.availability.failures() }
+}
+
 async fn disks(server: &Server) -> Disks {
-    let (me, strays, leftovers) =
+    let (me, mut strays, leftovers) =
         (server.inner.me, server.inner.agent.stray_vms(), server.inner.replicas.leftovers().await);
+    strays.retain(|vm| server.inner.raft.read(|state| state.uncollected_snapshots(*vm, me).is_empty()));
     let strays = strays.iter().map(|id| id.to_string().into()).chain(leftovers).collect();
     let failed_duties = server.inner.replicas.failures().into_iter().map(|(_, reason)| reason).collect();
     server.inner.raft.read(|state| {

@@ -42,6 +42,7 @@ mod shares;
 pub(crate) mod tokens;
 mod vms;
 mod volumes;
+mod what_if;
 
 // Operations on the state that handlers share.
 mod clocks;

@@ -42,7 +42,7 @@ pub(super) async fn of_volume(
 }
 
 /// Asks the node of a group, which also knows what its replicas lack. Without an answer, it uses those of the replicas.
-async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
+pub(super) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
     let found = server.inner.raft.read(|state| {
         let group = state.disk_group(id)?;
         Some((group.node, state.replicas_of(&group), state.version_at_rest(&group)))
@@ -162,5 +162,9 @@ async fn choose(server: &Server, group: &DiskGroup, only: Option<NodeId>) -> Res
 
     let mut view = FailoverView::new(group.node, to, point.at);
     (view.from_answers, view.is_current) = (from_answers, point.is_current(version));
+    view.is_fenced = raft.read(|state| {
+        let protection = group.vm().and_then(|vm| state.availability.protections.get(&vm));
+        protection.is_some_and(|it| it.is_enforced) && group.node.is_some_and(|node| state.is_fenced(node))
+    });
     Ok(view)
 }

@@ -29,7 +29,7 @@ use super::state::Server;
 use super::{
     audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
     events, guests, images, leadership, logins, logs, monitoring, notifications, peers, points, queue, rate_limits,
-    reach, recovery, relays, replicas, restores, shares, tokens, vms, volumes,
+    reach, recovery, relays, replicas, restores, shares, tokens, vms, volumes, what_if,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
@@ -38,7 +38,7 @@ use blixard_api::{
     DocumentShareView, DocumentView, EntryView, EventView, ExplainView, FailoverView, Fault, FaultKind, HistoryView,
     ImageView, JobView, LevelView, LimitsView, LogPage, LoginView, MountsView, NodeCacheView, NodeSharesView,
     NodeTransfersView, PathsView, PeerView, PingView, PointsView, ProgressView, PullView, RecipientView, RecoveryView,
-    RelayedView, ReplicaView, RotationView, TargetView, TokenView, VerificationView, VmView, VolumeView,
+    RelayedView, ReplicaView, RotationView, TargetView, TokenView, VerificationView, VmView, VolumeView, WhatIfView,
 };
 use blixard_transport::http::Caller;
 
@@ -800,6 +800,14 @@ fn table() -> Vec<Route> {
             replicas::fail_over_volume,
             "Continue a detached volume from one of its replicas.",
             json::<FailoverView>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/cluster/what-if",
+            what_if::show,
+            "Show what the loss of nodes would do to their VMs.",
+            json::<WhatIfView>,
         ),
     ]
 }

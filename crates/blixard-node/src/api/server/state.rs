@@ -18,6 +18,7 @@ use super::request::{Freshness, RequestContext};
 use super::tunnels::Tunnels;
 use super::uploads::Uploads;
 use crate::agent::Agent;
+use crate::availability::Availability;
 use crate::catalogs::Catalogs;
 use crate::dashboard::Dashboard;
 use crate::documents::Documents;
@@ -58,6 +59,7 @@ pub(crate) struct ApiServices {
     pub(crate) agent: Agent,
     pub(crate) points: PointWorker,
     pub(crate) replicas: Replicas,
+    pub(crate) availability: Availability,
     pub(crate) driver: Arc<dyn Driver>,
     /// True if the last periodic check has reached a leader.
     pub(crate) contact: tokio::sync::watch::Receiver<bool>,

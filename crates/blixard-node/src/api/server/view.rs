@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_core::{
-    ConfigFile, ConfigSource, DiskId, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, State, UnixMs, Verdict, Vm, VmId,
-    VmPhase, Volume,
+    ConfigFile, ConfigSource, DiskId, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, ProtectionGap, State, UnixMs,
+    Verdict, Vm, VmId, VmPhase, Volume,
 };
 
 use super::liveness::NodeContacts;
 use super::peer_client::{self, STATUS_TIMEOUT};
 use super::state::{Server, endpoint_of};
 use blixard_api::{
-    ConfigFileView, ConfinementView, LiveView, PrivilegesView, TransferView, VmOptionsView, VmView, VolumeState,
-    VolumeView,
+    ConfigFileView, ConfinementView, LiveView, PrivilegesView, ProtectionView, TransferView, VmOptionsView, VmView,
+    VolumeState, VolumeView,
 };
 use blixard_consensus::GroupView;
 use blixard_runtime::clock;
@@ -66,7 +66,7 @@ impl Server {
     /// Returns a vm from the replicated state alone, as the response to a change. Other nodes are not queried, because
     /// they may be unreachable.
     pub(super) fn written_vm(&self, id: VmId) -> Option<VmView> {
-        self.inner.raft.read(|state| state.vms.get(&id).map(|vm| vm_view(state, vm, None, None)))
+        self.inner.raft.read(|state| state.vms.get(&id).map(|vm| single_view(state, vm, None, None)))
     }
 
     /// Returns a vm with the live state that its node reports.
@@ -75,7 +75,7 @@ impl Server {
             self.inner.raft.read(|state| {
                 let vm = state.vms.get(&id)?;
                 let waits = vm.placement.is_none().then(|| why_unplaced(&state.explain(vm, &seen.reachable), seen));
-                Some((vm_view(state, vm, Some(seen), waits), vm.config_files().to_vec()))
+                Some((single_view(state, vm, Some(seen), waits), vm.config_files().to_vec()))
             })
         };
         let mut seen = self.group_status().await;
@@ -171,12 +171,27 @@ pub(super) fn vm_views(state: &State, seen: &GroupStatus, is_selected: impl Fn(&
     state.explain_waiting(&seen.reachable, |vm, verdicts| {
         reasons.insert(vm.id, why_unplaced(&verdicts, seen));
     });
-    state
-        .vms
-        .values()
-        .filter(|vm| is_selected(vm))
-        .map(|vm| vm_view(state, vm, Some(seen), reasons.remove(&vm.id)))
-        .collect()
+    let mut gaps = state.protection_gaps(&is_selected);
+    let view = |vm: &Vm| {
+        let mut view = vm_view(state, vm, Some(seen), reasons.remove(&vm.id));
+        view.options.protection = gaps.remove(&vm.id).map(|gap| protection_view(gap, Some(seen)));
+        view
+    };
+    state.vms.values().filter(|vm| is_selected(vm)).map(view).collect()
+}
+
+fn single_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {
+    let mut view = vm_view(state, vm, seen, waits);
+    if state.definition(vm).ha {
+        let gap = state.protection_gaps(|other| other.id == vm.id).remove(&vm.id);
+        view.options.protection = gap.map(|gap| protection_view(gap, seen));
+    }
+    view
+}
+
+fn protection_view(gap: Option<ProtectionGap>, seen: Option<&GroupStatus>) -> ProtectionView {
+    let no_leader = || ProtectionGap::new("there is no leader", "bring back the lost voters");
+    gap.or_else(|| seen.filter(|seen| !seen.by_leader).map(|_| no_leader())).into()
 }
 
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
@@ -188,6 +203,10 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
 
     let mut reason = match observed.map(|observed| &observed.phase) {
         _ if phase == VmPhase::Pending => waits,
+        _ if !is_recorded && state.runs_under_lease(vm) => Some(format!(
+            "last recorded as {}; a protected guest pauses while its node reaches no majority",
+            vm.phase().word()
+        )),
         _ if !is_recorded => {
             Some(format!("last recorded as {}; there is no leader to record the change", vm.phase().word()))
         }
@@ -195,6 +214,9 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
         Some(Phase::Failed { reason, .. }) => Some(reason.clone()),
         Some(Phase::Preparing | Phase::Running | Phase::Stopping) | None => None,
     };
+    if let Some(obstacle) = state.availability.protections.get(&vm.id).and_then(|it| it.obstacle.as_ref()) {
+        reason = Some(format!("no failover: {obstacle}"));
+    }
     let unknown_since = seen.and_then(|seen| seen.contacts.unknown_since(vm));
     if let Some(placement) = vm.placement.filter(|_| unknown_since.is_some()) {
         let silent = format!("node {} does not answer; this is its last report", placement.node);
@@ -249,7 +271,11 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
 
     view.volumes = state.volumes_of(vm.id).map(|volume| volume_view(state, volume)).collect();
     let group = state.disk_group(DiskId::of_vm(vm.id));
-    view.replicas_wanted = group.as_ref().map_or(definition.replicas, |group| group.replicas);
+    view.replicas_wanted = group
+        .as_ref()
+        .map_or(if state.is_stateless(vm) { definition.replicas } else { definition.replicas_wanted() }, |group| {
+            group.replicas
+        });
     view.replicas = group.iter().flat_map(|group| state.replicas_of(group)).map(Into::into).collect();
     view
 }

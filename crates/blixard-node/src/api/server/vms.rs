@@ -166,7 +166,8 @@ pub(super) async fn explain(
         text: verdict.verdict.to_string(),
     };
     let verdicts = verdicts.into_iter().map(verdict).collect();
-    Ok(Json(ExplainView { vm: vm.name, node: vm.placement.map(|placement| placement.node), verdicts }))
+    let obstacle = server.inner.raft.read(|state| state.availability.protections.get(&vm.id)?.obstacle.clone());
+    Ok(Json(ExplainView { vm: vm.name, node: vm.placement.map(|placement| placement.node), verdicts, obstacle }))
 }
 
 /// Streams one JSON line for the vm, and another after each change, until the vm is deleted or the reader disconnects.

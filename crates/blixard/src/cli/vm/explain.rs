@@ -24,7 +24,10 @@ pub(super) fn text(view: &ExplainView, all: bool) -> String {
     fitting.sort_by_key(|verdict| (verdict.rank, verdict.node));
     let excluded: Vec<&VerdictView> = view.verdicts.iter().filter(|verdict| !verdict.fits).collect();
     let counts = format!("{} of {} nodes fit", fitting.len(), view.verdicts.len());
-    let head = format!("{}: {counts}\n", output::clean(&place));
+    let mut head = format!("{}: {counts}\n", output::clean(&place));
+    if let Some(obstacle) = &view.obstacle {
+        head.push_str(&format!("its node is lost, and it cannot fail over: {}\n", output::clean(obstacle)));
+    }
     if all || view.verdicts.len() <= NODES_LISTED {
         return format!("{head}\n{}", list(fitting.iter().chain(&excluded)));
     }
@@ -89,7 +92,7 @@ mod tests {
     }
 
     fn view(verdicts: Vec<VerdictView>) -> ExplainView {
-        ExplainView { vm: "web".parse().expect("a name"), node: None, verdicts }
+        ExplainView { vm: "web".parse().expect("a name"), node: None, verdicts, obstacle: None }
     }
 
     #[test]

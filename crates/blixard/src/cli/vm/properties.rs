@@ -120,6 +120,17 @@ pub(super) struct Properties {
     /// Keep these copies at most this old, from 1s to 24h. Default: 30s.
     #[arg(long, value_name = "TIME")]
     rpo: Option<Rpo>,
+    /// Restart the VM from a replica when its host is lost, until --ha=off. Its guest pauses while its node cannot reach
+    /// a majority.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    ha: Option<bool>,
+    /// Set the order of such restarts, from -128 to 127. Higher ones come first. Default: 0.
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    priority: Option<i8>,
+    /// Let such a restart lose at most this time of writes, from 1s to 24h. Default: 5m.
+    #[arg(long, value_name = "TIME")]
+    max_loss: Option<Rpo>,
 }
 
 /// Flags, with the content of the files that they name.
@@ -188,6 +199,9 @@ impl Edits<'_> {
 
         (definition.replicas, definition.rpo) =
             (flags.replicas.unwrap_or(definition.replicas), flags.rpo.unwrap_or(definition.rpo));
+        (definition.ha, definition.priority) =
+            (flags.ha.unwrap_or(definition.ha), flags.priority.unwrap_or(definition.priority));
+        definition.max_loss = flags.max_loss.or(definition.max_loss);
         for volume in &flags.volumes {
             if !definition.volumes.contains(volume) {
                 definition.volumes.push(volume.clone());

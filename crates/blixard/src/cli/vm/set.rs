@@ -208,6 +208,9 @@ fn text(Changed { vm, now, at_next_start, not_live, differences }: &Changed) -> 
     for difference in differences {
         text += &format!("vm {}: {}\n", vm.name, difference_text(difference));
     }
+    if differences.iter().any(|difference| difference.property == "ha") {
+        text += &super::text::gap_note(vm);
+    }
     if text.is_empty() { format!("vm {} has these values already\n", vm.name) } else { text }
 }
 

@@ -1,13 +1,14 @@
 //! Text output for vms: lines and tables.
 
 use blixard_api::{ConfinementView, ReplicaView, TransferView, VmView, VolumeView};
-use blixard_core::{Firmware, Power, VmDefinition};
+use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition};
 
 use super::super::output::{self, Table};
 use super::super::replicas;
 
 /// Properties of a definition that [`details`] shows in words of its own.
-const IN_DETAILS: [&str; 13] = [
+const IN_DETAILS: [&str; 14] = [
+    "ha",
     "volumes",
     "replicas",
     "description",
@@ -77,10 +78,23 @@ pub(in crate::cli) fn outcome(view: &VmView) -> String {
     let name = output::clean(view.name.as_str());
     let place = on_node(view);
     match view.desired.power {
-        Power::On => format!("vm {name} is running{place}\n"),
+        Power::On => format!("vm {name} is running{place}\n{}", gap_note(view)),
         Power::Off if view.desired.run == 0 => format!("vm {name} is created{place} and was not started\n"),
         Power::Off => format!("vm {name} is stopped{place}\n"),
     }
+}
+
+fn gap_of(view: &VmView) -> Option<&ProtectionGap> {
+    view.options.protection.as_ref()?.gap.as_ref()
+}
+
+fn gap_text(gap: &ProtectionGap) -> String {
+    format!("not protected: {}; {}", gap.reason, gap.advice)
+}
+
+/// Returns a line that says why a VM with `ha` is not protected, or nothing.
+pub(super) fn gap_note(view: &VmView) -> String {
+    gap_of(view).map_or_else(String::new, |gap| output::clean(&gap_text(gap)) + "\n")
 }
 
 /// Formats all details of a vm.
@@ -94,6 +108,7 @@ pub(super) fn status(view: &VmView, definition: Option<&VmDefinition>, replica_s
     }
     replicas::add_rows(&mut table, replica_status);
     if (view.node.is_none() || view.unknown_since.is_some())
+        && !view.options.protection.as_ref().is_some_and(|it| it.is_protected)
         && view.options.replicas.iter().any(|it| it.state.is_whole())
     {
         table.row([
@@ -169,6 +184,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         .map(|last| format!("{} ago, {} on {}", output::age(last.point.created_at), last.point.id, last.target));
     let failure =
         options.backup_failure.as_ref().map(|failure| format!("{} ago: {}", output::age(failure.at), failure.reason));
+    let protection = options.protection.as_ref().map(|it| it.gap.as_ref().map_or("protected".to_owned(), gap_text));
     for (name, value) in [
         ("description", options.description.clone()),
         ("labels", labels.join(", ")),
@@ -181,6 +197,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ),
         ("volumes", Vec::from_iter(options.volumes.iter().map(volume)).join(", ")),
         ("replicas", replicas::copies_text(&options.replicas, options.replicas_wanted)),
+        ("ha", protection.unwrap_or_default()),
         ("last backup", last_backup.unwrap_or_default()),
         ("backup failed", failure.unwrap_or_default()),
         ("in progress", options.jobs.join(", ")),
@@ -235,14 +252,16 @@ pub(super) fn list(vms: &[VmView]) -> String {
 
 /// Returns a table with one row for each vm.
 pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
-    let mut table =
-        Table::new(&["NAME", "STATE", "NODE", "IMAGE", "VCPUS", "MEMORY", "DISK", "PORTS", "AGE", "ADDRESS", "REASON"]);
+    let mut table = Table::new(&[
+        "NAME", "STATE", "NODE", "HA", "IMAGE", "VCPUS", "MEMORY", "DISK", "PORTS", "AGE", "ADDRESS", "REASON",
+    ]);
     table.may_drop(&["DISK", "VCPUS", "AGE", "IMAGE", "MEMORY", "PORTS"]);
     for vm in vms {
         table.row([
             &vm.name,
             &state(vm),
             &vm.node.map_or_else(String::new, |node| node.to_string()),
+            &vm.options.protection.as_ref().map_or("", |it| if it.is_protected { "protected" } else { "at risk" }),
             &vm.image,
             &vm.vcpus,
             &output::mebibytes(vm.memory_mib),
@@ -250,8 +269,11 @@ pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
             &output::list(&vm.publish),
             &output::age(vm.created_at),
             &vm.guest.as_ref().and_then(|guest| guest.addresses.first()).map_or_else(String::new, ToString::to_string),
-            &reason(vm).unwrap_or_default(),
+            &reason(vm).or_else(|| Some(gap_of(vm)?.reason.clone())).unwrap_or_default(),
         ]);
+    }
+    if vms.iter().all(|vm| vm.options.protection.is_none()) {
+        table.remove("HA");
     }
     table
 }

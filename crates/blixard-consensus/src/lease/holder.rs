@@ -1,0 +1,95 @@
+//! A node's side of its lease.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use blixard_core::{HolderId, LeaseRequest, Permit};
+use futures::future::BoxFuture;
+
+use crate::wire::Request;
+use crate::{Environment, Raft};
+
+/// Time from one request to the next, after a grant and otherwise.
+const RENEW_EVERY_MS: u64 = 500;
+const RETRY_WAIT: Duration = Duration::from_millis(100);
+/// Time for which a node renews its lease after its last protection has ended. Guards learn of that end later.
+const LINGER_MS: u64 = 30_000;
+/// Shortest time between two looks at the state.
+const LOOK_WAIT_MIN: Duration = Duration::from_millis(20);
+
+/// The host of a node: a real one, or one of the simulator.
+pub trait LeaseHost: Send + Sync {
+    /// Returns the id of this data directory during this boot.
+    fn holder(&self) -> HolderId;
+
+    /// Returns the milliseconds since the host has booted, with those in which it was suspended.
+    fn now_ms(&self) -> u64;
+
+    /// Asks for the lease by [`request`], and returns the length for which guests may execute.
+    fn renew(&self, wanted: LeaseRequest) -> BoxFuture<'_, Option<u64>>;
+
+    /// Passes a permit to the guards. It must not wait for a disk.
+    fn publish(&self, permit: &Permit);
+}
+
+/// Asks the leader for this node's lease. Returns the granted length, which counts from before this call.
+pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Option<u64> {
+    let (request, limit) = (Request::Lease(wanted), Duration::from_millis(raft.grants.usual_length_ms() / 3));
+    let answer = raft.with_leader(&request, || raft.grants.answer(raft.link.id(), wanted));
+    E::timeout(limit, answer).await.ok()?.ok()?
+}
+
+/// Renews this node's lease while it needs one. Never returns.
+pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
+    // The last permit, with its lease epoch.
+    let last = Mutex::new(None::<(u64, Permit)>);
+    let publish = |grant: Option<(u64, u64)>| {
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = last.as_ref().map(|(epoch, permit)| (*epoch, permit.end_ms));
+        let Some((epoch, end_ms)) = grant.max(before) else { return };
+        let Some(vms) = raft.read(|state| state.covered_vms(raft.node, epoch)) else { return };
+
+        let next = (epoch, Permit::new(host.holder(), end_ms, vms));
+        if last.as_ref() != Some(&next) {
+            host.publish(&last.insert(next).1);
+        }
+    };
+
+    // A VM that arrives starts without a wait for the next grant.
+    let follow_state = async {
+        let mut applied = raft.watch();
+        loop {
+            applied.changed().await;
+            publish(None);
+            E::sleep(LOOK_WAIT_MIN * 5).await;
+        }
+    };
+    futures::future::join(renew(&raft, &host, &publish), follow_state).await;
+}
+
+async fn renew<E: Environment>(raft: &Raft<E>, host: &impl LeaseHost, publish: &(impl Fn(Option<(u64, u64)>) + Sync)) {
+    let (mut applied, mut needed_ms) = (raft.watch(), host.now_ms());
+    loop {
+        applied.notice();
+        let asked_ms = host.now_ms();
+        let (is_needed, lease) =
+            raft.read(|state| (state.needs_lease(raft.node), state.availability.leases.get(&raft.node).copied()));
+        if is_needed {
+            needed_ms = asked_ms;
+        }
+        let Some(lease) = lease.filter(|_| asked_ms <= needed_ms + LINGER_MS) else {
+            E::sleep(LOOK_WAIT_MIN).await;
+            applied.changed().await;
+            continue;
+        };
+
+        let Some(length_ms) =
+            host.renew(LeaseRequest::new(host.holder(), lease.epoch, raft.grants.usual_length_ms())).await
+        else {
+            E::sleep(RETRY_WAIT).await;
+            continue;
+        };
+        publish(Some((lease.epoch, asked_ms + length_ms)));
+        E::sleep(Duration::from_millis((asked_ms + RENEW_EVERY_MS).saturating_sub(host.now_ms()))).await;
+    }
+}

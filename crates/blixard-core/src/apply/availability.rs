@@ -1,0 +1,167 @@
+//! Leases, protections, and the moves of VMs from fenced nodes.
+
+use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, LEASE_MS_MAX, listed};
+use crate::{
+    Answer, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, DiskId, EventKind, Failover, Lease, NodeId,
+    Outcome, Placement, Promotion, Protection, Rejection, State, UnixMs, Vm, VmId, lease_ms,
+};
+
+fn outdated() -> Rejection {
+    Rejection::Impossible("the lease or the protection has changed since this was decided".to_owned())
+}
+
+fn check_length(length_ms: u64) -> Checked {
+    if length_ms <= LEASE_MS_MAX { Ok(()) } else { limits::invalid(format!("a lease of {length_ms} ms is too long")) }
+}
+
+impl State {
+    pub(super) fn change_availability(&mut self, change: &AvailabilityChange, at: UnixMs) -> Outcome {
+        match *change {
+            AvailabilityChange::SetHolder { node, epoch, holder, length_ms } => {
+                check_length(length_ms)?;
+                self.lease_mut(node, epoch)?;
+                let (epoch, fenced_at) = (self.next_number(), holder.is_none().then_some(at));
+                self.availability.leases.insert(node, Lease { epoch, holder, length_ms, fenced_at });
+
+                let here: Vec<VmId> = self.protected_vms().filter(|it| it.1.node == node).map(|it| it.0.id).collect();
+                for vm in here {
+                    self.protection_mut(vm)?.obstacle = None;
+                }
+            }
+            AvailabilityChange::SetLength { node, epoch, length_ms } => {
+                check_length(length_ms)?;
+                self.lease_mut(node, epoch)?.length_ms = length_ms;
+            }
+            AvailabilityChange::Protect(id) => {
+                let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+                let is_new = self.definition(vm).ha && !self.availability.protections.contains_key(&id);
+                self.add_lease(vm.placement.filter(|_| is_new).ok_or_else(outdated)?.node);
+                let number = self.next_number();
+                self.availability.protections.insert(id, Protection { number, is_enforced: false, obstacle: None });
+            }
+            AvailabilityChange::Unprotect(id) => drop(self.availability.protections.remove(&id).ok_or_else(outdated)?),
+            AvailabilityChange::Enforced { vm, at, number } => {
+                let is_here = self.vms.get(&vm).is_some_and(|vm| vm.placement == Some(at));
+                let protection = Some(self.protection_mut(vm)?).filter(|it| is_here && it.number == number);
+                protection.ok_or_else(outdated)?.is_enforced = true;
+            }
+            AvailabilityChange::MoveVm { vm, epoch, to, point_at } => return self.move_vm(vm, epoch, to, point_at),
+            AvailabilityChange::Strand { vm, ref reason } => {
+                limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
+                self.vm_on_fenced_node(vm)?;
+                self.protection_mut(vm)?.obstacle = Some(reason.clone());
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.availability.last_number += 1;
+        self.availability.last_number
+    }
+
+    fn lease_mut(&mut self, node: NodeId, epoch: u64) -> Result<&mut Lease, Rejection> {
+        self.availability.leases.get_mut(&node).filter(|lease| lease.epoch == epoch).ok_or_else(outdated)
+    }
+
+    fn protection_mut(&mut self, vm: VmId) -> Result<&mut Protection, Rejection> {
+        self.availability.protections.get_mut(&vm).ok_or_else(outdated)
+    }
+
+    fn add_lease(&mut self, node: NodeId) {
+        if !self.availability.leases.contains_key(&node) {
+            let lease = Lease { epoch: self.next_number(), holder: None, length_ms: lease_ms(250), fenced_at: None };
+            self.availability.leases.insert(node, lease);
+        }
+    }
+
+    /// Returns a VM whose guest certainly does not execute, because its guard enforces a lease that has ended.
+    fn vm_on_fenced_node(&self, id: VmId) -> Result<(&Vm, Placement), Rejection> {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let is_enforced = self.availability.protections.get(&id).is_some_and(|protection| protection.is_enforced);
+        Ok((vm, vm.placement.filter(|at| is_enforced && self.is_fenced(at.node)).ok_or_else(outdated)?))
+    }
+
+    fn move_vm(&mut self, id: VmId, epoch: u64, to: Promotion, point_at: Option<UnixMs>) -> Outcome {
+        let (vm, from) = self.vm_on_fenced_node(id)?;
+        if from.epoch != epoch || !vm.should_run() || !self.definition(vm).ha || self.is_fenced(to.node) {
+            return Err(outdated());
+        }
+        let node = self.nodes.get(&to.node).ok_or(Rejection::UnknownNode(to.node))?;
+        self.can_restart(node, vm, &self.load_of(to.node), |_| true)
+            .map_err(|reason| Rejection::DoesNotFit { node: to.node, reason: reason.to_string() })?;
+
+        match point_at {
+            Some(point_at) => self.fail_over(&Failover::new(DiskId::of_vm(id), Some(from.node), to, point_at)),
+            None if self.is_stateless(vm) => Ok(self.place_anew(id, to.node)),
+            None => Err(outdated()),
+        }
+    }
+
+    /// Keeps a VM protected on its new node.
+    pub(super) fn move_protection(&mut self, vm: VmId, to: NodeId) {
+        if let Some(protection) = self.availability.protections.get_mut(&vm) {
+            protection.obstacle = None;
+            self.add_lease(to);
+        }
+    }
+
+    /// Returns true if the lease of its node still lets a protected guest of the VM execute.
+    pub fn runs_under_lease(&self, vm: &Vm) -> bool {
+        let is_enforced = self.availability.protections.get(&vm.id).is_some_and(|protection| protection.is_enforced);
+        let has_no_guest = vm.is_run_over() || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
+        is_enforced && !has_no_guest && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
+    }
+
+    /// Checks that no protected guest may execute on a node that is to be removed. Its VMs could start elsewhere at once.
+    pub(super) fn check_lease_ended(&self, node: NodeId) -> Checked {
+        let vms = listed(self.vms_on(node).filter(|vm| self.runs_under_lease(vm)).map(|vm| &vm.name));
+        if vms.is_empty() {
+            return Ok(());
+        }
+        Err(Rejection::Impossible(format!(
+            "node {node} still has a lease for the protected VMs {vms}: turn its host off and wait for their failover, \
+             or stop them"
+        )))
+    }
+
+    /// Returns the event of a change that is about to be applied.
+    pub(super) fn availability_event(&self, change: &AvailabilityChange) -> Option<EventKind> {
+        use AvailabilityEventKind::*;
+
+        let protection = |vm: &VmId| self.availability.protections.get(vm);
+        let (id, what) = match change {
+            AvailabilityChange::SetHolder { node, holder, .. } if holder.is_none() != self.is_fenced(*node) => {
+                let what = if holder.is_none() { Fenced } else { Unfenced };
+                return Some(EventKind::Availability(AvailabilityEvent { node: *node, vm: None, what }));
+            }
+            AvailabilityChange::Enforced { vm, .. } if !protection(vm)?.is_enforced => (vm, Protected),
+            AvailabilityChange::Unprotect(vm) if protection(vm)?.is_enforced => (vm, Unprotected),
+            AvailabilityChange::Strand { vm, reason } if protection(vm)?.obstacle.is_none() => {
+                (vm, Stranded(reason.clone()))
+            }
+            AvailabilityChange::MoveVm { vm, to, point_at, .. } => {
+                let what = Restarted { from: self.vms.get(vm)?.placement?.node, point_at: *point_at };
+                return self.vm_event(*vm, to.node, what);
+            }
+            _ => return None,
+        };
+        self.vm_event(*id, self.vms.get(id)?.placement?.node, what)
+    }
+
+    pub(super) fn vm_event(&self, vm: VmId, node: NodeId, what: AvailabilityEventKind) -> Option<EventKind> {
+        Some(EventKind::Availability(AvailabilityEvent { node, vm: Some(self.vms.get(&vm)?.name.clone()), what }))
+    }
+
+    /// Checks that leases and protections belong to what exists.
+    pub(crate) fn check_availability(&self) -> Result<(), String> {
+        let (leases, protections) = (&self.availability.leases, &self.availability.protections);
+        let with_lease = self.protected_vms().filter(|(_, at, _)| leases.contains_key(&at.node));
+        let rules = [
+            (leases.keys().all(|node| self.nodes.contains_key(node)), "an unknown node has a lease"),
+            (leases.values().all(|it| it.holder.is_none() || it.fenced_at.is_none()), "a fenced node holds its lease"),
+            (with_lease.count() == protections.len(), "a protected VM has no node with a lease"),
+        ];
+        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+    }
+}

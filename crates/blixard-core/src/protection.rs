@@ -1,0 +1,92 @@
+//! Decisions about leases and protected VMs.
+//!
+//! ```text
+//! grantor.rs    the leader's decisions: grants, fences, lengths
+//! enforcer.rs   a guard's decisions: pause, resume, the kernel timer
+//! plan.rs       which VMs get protection, and where those of a fenced node go
+//! ```
+
+mod enforcer;
+mod grantor;
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    Availability, AvailabilityChange, NodeId, Placement, PointId, Promotion, Protection, State, UnixMs, Vm, VmId,
+};
+pub use enforcer::{Enforcer, GuardStep};
+pub use grantor::{Grantor, lease_ms};
+pub use plan::{CopyAge, Move, ProtectionGap};
+
+/// Order of a node to the guard of a running guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GuardOrder {
+    /// Enforce the protection with this number.
+    Enforce(Placement, u64),
+    /// End all protections up to this number. A protection that came and went unseen has raised it.
+    Release(u64),
+}
+
+impl AvailabilityChange {
+    /// Returns the command that carries out a planned move, or records why there is none.
+    pub fn of_move(planned: Move, now: UnixMs) -> Self {
+        let (facts, mut promotion) = (format!("{} {} {}", planned.vm, planned.from.epoch, now.0), PointId([0; 8]));
+        blake3::Hasher::new().update(facts.as_bytes()).finalize_xof().fill(&mut promotion.0);
+        match planned.to {
+            Ok(node) => Self::MoveVm {
+                vm: planned.vm,
+                epoch: planned.from.epoch,
+                to: Promotion::new(promotion, node),
+                point_at: planned.copy.map(|copy| copy.point_at),
+            },
+            Err(reason) => Self::Strand { vm: planned.vm, reason },
+        }
+    }
+}
+
+impl State {
+    /// Returns the VMs with a protection, each with its placement.
+    pub fn protected_vms(&self) -> impl Iterator<Item = (&Vm, Placement, &Protection)> {
+        self.availability.protections.iter().filter_map(|(id, protection)| {
+            let vm = self.vms.get(id)?;
+            Some((vm, vm.placement?, protection))
+        })
+    }
+
+    /// Returns true if a node is fenced.
+    pub fn is_fenced(&self, node: NodeId) -> bool {
+        self.availability.leases.get(&node).is_some_and(|lease| lease.fenced_at.is_some())
+    }
+
+    /// Returns the fenced nodes.
+    pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {
+        self.availability.leases.keys().copied().filter(|node| self.is_fenced(*node)).collect()
+    }
+
+    /// Returns true if a node has to ask for its lease: for its guests, or to show that it is back.
+    pub fn needs_lease(&self, node: NodeId) -> bool {
+        self.is_fenced(node) || self.protected_vms().any(|(_, at, _)| at.node == node)
+    }
+
+    /// Returns the orders that the guards of a node have to get once.
+    pub fn guard_orders(&self, node: NodeId) -> BTreeMap<VmId, GuardOrder> {
+        let Availability { leases, protections, last_number } = &self.availability;
+        let order = |vm: &Vm| match protections.get(&vm.id) {
+            Some(protection) if protection.is_enforced => None,
+            Some(protection) => Some((vm.id, GuardOrder::Enforce(vm.placement?, protection.number))),
+            None => Some((vm.id, GuardOrder::Release(*last_number))),
+        };
+        self.vms_on(node).filter(|vm| leases.contains_key(&node) && vm.should_run()).filter_map(order).collect()
+    }
+
+    /// Returns the VMs that a grant under this lease epoch covers, or none if this state has another lease epoch.
+    ///
+    /// A running VM leaves a node only after a fence, which ends the lease epoch. So each VM that is placed on the node
+    /// under that epoch stays there until the grant has ended.
+    pub fn covered_vms(&self, node: NodeId, epoch: u64) -> Option<BTreeMap<VmId, u64>> {
+        self.availability.leases.get(&node).filter(|lease| lease.epoch == epoch)?;
+        Some(self.vms_on(node).map(|vm| (vm.id, vm.epoch)).collect())
+    }
+}

@@ -1,0 +1,124 @@
+//! A guard's decisions about the lease. All times are milliseconds since the host has booted.
+//!
+//! ```text
+//!           the lease ends soon: Pause            the hypervisor confirms
+//! running ------------------------------> pausing -----------------------> paused
+//!    ^                                                                        |
+//!    +---------------------------- the lease is renewed: Resume --------------+
+//! ```
+//!
+//! Unless the guest is paused, a timer is set to the end of the lease. It kills the guest without any help of the guard.
+
+/// Time before the end of the lease at which the guest is paused.
+const PAUSE_MARGIN_MS: u64 = 500;
+/// Intervals at which the guard reads the permit: while much of the lease is left, and otherwise. Each read moves the
+/// timer, so the first leaves a slow guard most of a lease.
+const LOOK_EVERY_MS: u64 = 1_000;
+const URGENT_LOOK_EVERY_MS: u64 = 50;
+
+/// Action of a guard. They have to be carried out in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GuardStep {
+    /// Set the timer that kills the guest, or clear it.
+    SetTimer(Option<u64>),
+    /// Pause the guest, and then call [`Enforcer::confirm_pause`].
+    Pause,
+    /// Let the guest execute.
+    Resume,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Guest {
+    Running,
+    Pausing,
+    Paused,
+}
+
+/// Decides when the guest of one run may execute.
+#[derive(Debug)]
+pub struct Enforcer {
+    /// Number of the last protection that an order has named.
+    number: u64,
+    is_enforced: bool,
+    /// Latest end of all permits that have covered the guest.
+    end_ms: u64,
+    timer_ms: Option<u64>,
+    guest: Guest,
+    /// True when a guest that its hypervisor has paused on a full disk should repeat its write.
+    has_retry: bool,
+}
+
+impl Enforcer {
+    /// Begins a run. With the number of a protection, the guest must have been started paused.
+    pub fn new(protection: Option<u64>) -> Self {
+        let guest = if protection.is_some() { Guest::Paused } else { Guest::Running };
+        let (number, is_enforced) = (protection.unwrap_or(0), protection.is_some());
+        Self { number, is_enforced, end_ms: 0, timer_ms: None, guest, has_retry: false }
+    }
+
+    /// Records the end of a permit that covers the guest.
+    pub fn renew(&mut self, end_ms: u64) {
+        self.end_ms = self.end_ms.max(end_ms);
+    }
+
+    /// Begins to enforce the lease. Returns false for an outdated order, and for one that would pause the guest at once.
+    pub fn enforce(&mut self, number: u64, now_ms: u64) -> bool {
+        if number > self.number && (self.is_enforced || self.is_valid(now_ms)) {
+            (self.number, self.is_enforced) = (number, true);
+        }
+        self.is_enforced && self.number == number
+    }
+
+    /// Ends all protections up to this number. An order that was delayed cannot end a later one.
+    pub fn release(&mut self, number: u64) {
+        if number >= self.number {
+            (self.number, self.is_enforced) = (number, false);
+        }
+    }
+
+    /// Lets a guest repeat a write that has failed on a full disk, as far as the lease allows.
+    pub fn retry_write(&mut self) {
+        self.has_retry = true;
+    }
+
+    /// Records that the guest no longer executes, after the last [`GuardStep::Pause`].
+    pub fn confirm_pause(&mut self) {
+        if self.guest == Guest::Pausing {
+            self.guest = Guest::Paused;
+        }
+    }
+
+    /// Returns true while the guest depends on the lease.
+    pub fn is_enforced(&self) -> bool {
+        self.is_enforced
+    }
+
+    fn is_valid(&self, now_ms: u64) -> bool {
+        now_ms + PAUSE_MARGIN_MS < self.end_ms
+    }
+
+    /// Returns the actions that are due.
+    pub fn steps(&mut self, now_ms: u64) -> Vec<GuardStep> {
+        let (may_run, has_retry) = (!self.is_enforced || self.is_valid(now_ms), std::mem::take(&mut self.has_retry));
+        let (guest, step) = match self.guest {
+            Guest::Paused if may_run => (Guest::Running, Some(GuardStep::Resume)),
+            Guest::Running if !may_run => (Guest::Pausing, Some(GuardStep::Pause)),
+            Guest::Running => (Guest::Running, has_retry.then_some(GuardStep::Resume)),
+            unchanged => (unchanged, None),
+        };
+        self.guest = guest;
+
+        let timer_ms = (self.is_enforced && guest != Guest::Paused).then_some(self.end_ms);
+        let is_new = std::mem::replace(&mut self.timer_ms, timer_ms) != timer_ms;
+        is_new.then_some(GuardStep::SetTimer(timer_ms)).into_iter().chain(step).collect()
+    }
+
+    /// Returns the time from now until the permit has to be read again.
+    pub fn next_look_ms(&self, now_ms: u64) -> Option<u64> {
+        let left_ms = self.end_ms.saturating_sub(now_ms + PAUSE_MARGIN_MS);
+        let look_ms =
+            if left_ms == 0 { URGENT_LOOK_EVERY_MS } else { (left_ms / 2).max(URGENT_LOOK_EVERY_MS).min(left_ms) };
+        self.is_enforced.then_some(look_ms.min(LOOK_EVERY_MS))
+    }
+}

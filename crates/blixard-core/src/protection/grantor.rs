@@ -1,0 +1,182 @@
+//! The leader's decisions about leases. All times are milliseconds of its own monotonic clock.
+//!
+//! The caller confirms its leadership with a majority before each call, and passes a state that has all entries up to
+//! that moment. It writes the changes in the order of the calls, and only in the term in which they were decided.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::limits::LEASE_MS_MAX;
+use crate::{AvailabilityChange, Lease, LeaseRequest, NodeId, State};
+
+/// Length of a lease without the time for elections, and the step by which lengths grow. Each new length is a write.
+const BASE_MS: u64 = 2_500;
+const STEP_MS: u64 = 500;
+/// Time for which no node is fenced after the majority was lost. Hosts return one by one after a common outage.
+const GRACE_MS: u64 = 60_000;
+/// Time for which a request for a longer lease keeps it from getting shorter again.
+const LONGER_COUNTS_MS: u64 = 10_000;
+
+/// Returns the length of a lease that outlasts a few elections with this timeout.
+pub fn lease_ms(election_timeout_ms: u64) -> u64 {
+    election_timeout_ms.saturating_mul(4).saturating_add(BASE_MS).min(LEASE_MS_MAX).next_multiple_of(STEP_MS)
+}
+
+/// Returns the time after which a grant has certainly ended, if no clock is more than 10 % off.
+fn wait_ms(length_ms: u64) -> u64 {
+    length_ms + length_ms / 4 + 200
+}
+
+/// What a leader knows about leases beyond the state.
+#[derive(Debug, Default)]
+pub struct Grantor {
+    term: u64,
+    nodes: BTreeMap<NodeId, Grants>,
+    /// Last time at which a majority has confirmed this node as its leader.
+    confirmed_ms: Option<u64>,
+    /// Last time at which that followed a long time without a leader.
+    outage_end_ms: Option<u64>,
+}
+
+/// Grants to one node in one term and lease epoch.
+#[derive(Debug)]
+struct Grants {
+    epoch: u64,
+    /// Time at which all grants have certainly ended, also those of earlier leaders.
+    ended_ms: u64,
+    /// Time of the last grant.
+    granted_ms: Option<u64>,
+    /// Time since which the node has had protected VMs without interruption.
+    needed_since_ms: Option<u64>,
+    /// Change of the holder that was decided. No grant follows it, whether or not its write succeeds.
+    closing: Option<AvailabilityChange>,
+    /// Last request of another holder, with its time.
+    candidate: Option<(LeaseRequest, u64)>,
+    /// Longest recent request of the holder, with its time.
+    wanted: Option<(u64, u64)>,
+    /// Shorter length whose write may be under way.
+    shorter_ms: Option<u64>,
+}
+
+impl Grants {
+    fn new(lease: &Lease, now_ms: u64) -> Self {
+        Self {
+            epoch: lease.epoch,
+            ended_ms: now_ms + wait_ms(lease.length_ms),
+            granted_ms: None,
+            needed_since_ms: None,
+            closing: None,
+            candidate: None,
+            wanted: None,
+            shorter_ms: None,
+        }
+    }
+
+    fn length_ms(&self, lease: &Lease) -> u64 {
+        lease.length_ms.min(self.shorter_ms.unwrap_or(u64::MAX))
+    }
+
+    /// Returns the time at which the node has to be fenced, unless it gets a grant.
+    fn fence_ms(&self, lease: &Lease, outage_end_ms: Option<u64>) -> Option<u64> {
+        let first_grant_ms = self.needed_since_ms.filter(|_| lease.fenced_at.is_none())? + wait_ms(lease.length_ms);
+        let grace_ms = outage_end_ms.filter(|end_ms| self.granted_ms < Some(*end_ms)).map(|end_ms| end_ms + GRACE_MS);
+        let earliest_ms = if self.granted_ms >= self.needed_since_ms { 0 } else { first_grant_ms };
+        Some(self.ended_ms.max(earliest_ms).max(grace_ms.unwrap_or(0)))
+    }
+
+    /// A lease gets shorter only when no longer grant is left, so a new leader can rely on the length in the state.
+    fn new_length_ms(&mut self, lease: &Lease, now_ms: u64) -> Option<u64> {
+        let (wanted_ms, _) = self.wanted?;
+        if wanted_ms < lease.length_ms && self.ended_ms <= now_ms + wait_ms(wanted_ms) {
+            self.shorter_ms = Some(wanted_ms.min(self.length_ms(lease)));
+            return Some(wanted_ms);
+        }
+        (wanted_ms > self.length_ms(lease)).then_some(wanted_ms)
+    }
+}
+
+impl Grantor {
+    /// Records that a majority has confirmed this node as the leader of a term. Returns false for an earlier term.
+    ///
+    /// `heard_ms` is the last time at which it heard another leader, and `lease_ms` the usual length of a lease.
+    pub fn confirm(&mut self, term: u64, now_ms: u64, heard_ms: Option<u64>, lease_ms: u64) -> bool {
+        if term > self.term {
+            (self.term, self.nodes) = (term, BTreeMap::new());
+        }
+        if self.confirmed_ms.max(heard_ms).is_none_or(|last_ms| now_ms > last_ms + lease_ms) {
+            self.outage_end_ms = Some(now_ms);
+        }
+        self.confirmed_ms = Some(now_ms);
+        term == self.term
+    }
+
+    fn grants(&mut self, node: NodeId, lease: &Lease, now_ms: u64) -> &mut Grants {
+        let grants = self.nodes.entry(node).or_insert_with(|| Grants::new(lease, now_ms));
+        if grants.epoch != lease.epoch {
+            *grants = Grants::new(lease, now_ms);
+        }
+        grants
+    }
+
+    /// Returns the length for which a node gets its lease, counted from before it has sent the request.
+    pub fn grant(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        mut request: LeaseRequest,
+        (arrived_ms, now_ms): (u64, u64),
+    ) -> Option<u64> {
+        let lease = state.availability.leases.get(&node).filter(|lease| lease.epoch == request.epoch)?;
+        let grants = self.grants(node, lease, now_ms);
+        request.length_ms = request.length_ms.clamp(BASE_MS, LEASE_MS_MAX);
+        if lease.holder != Some(request.holder) {
+            grants.candidate = Some((request, now_ms));
+            return None;
+        }
+        if grants.closing.is_some() {
+            return None;
+        }
+
+        if grants.wanted.is_none_or(|(ms, at_ms)| request.length_ms >= ms || now_ms > at_ms + LONGER_COUNTS_MS) {
+            grants.wanted = Some((request.length_ms, now_ms));
+        }
+        let length_ms = request.length_ms.min(grants.length_ms(lease));
+        grants.ended_ms = grants.ended_ms.max(arrived_ms + wait_ms(length_ms));
+        grants.granted_ms = Some(now_ms);
+        Some(length_ms)
+    }
+
+    /// Returns the changes that are due, and the time of the next fence.
+    pub fn decide(&mut self, state: &State, now_ms: u64) -> (Vec<AvailabilityChange>, Option<u64>) {
+        let needing: BTreeSet<NodeId> = state.protected_vms().map(|(_, at, _)| at.node).collect();
+        self.nodes.retain(|node, _| state.availability.leases.contains_key(node));
+
+        let (mut changes, mut fences, outage_end_ms) = (Vec::new(), Vec::new(), self.outage_end_ms);
+        for (&node, lease) in &state.availability.leases {
+            let (grants, epoch) = (self.grants(node, lease, now_ms), lease.epoch);
+            grants.needed_since_ms = needing.contains(&node).then(|| grants.needed_since_ms.unwrap_or(now_ms));
+            let fence_ms = grants.fence_ms(lease, outage_end_ms);
+
+            // A host that has rebooted in time keeps its VMs, and with them all their writes.
+            let is_free = lease.holder.is_none() || now_ms >= grants.ended_ms;
+            let candidate = grants.candidate.filter(|(it, at_ms)| is_free && now_ms <= at_ms + it.length_ms / 2);
+            let next = candidate.map(|(request, _)| (Some(request.holder), request.length_ms));
+            let next = next.or(fence_ms.filter(|ms| now_ms >= *ms).map(|_| (None, lease.length_ms)));
+            if let Some((holder, length_ms)) = next {
+                grants.closing.get_or_insert(AvailabilityChange::SetHolder { node, epoch, holder, length_ms });
+            }
+
+            changes.extend(grants.closing.clone().or_else(|| {
+                fences.extend(fence_ms);
+                Some(AvailabilityChange::SetLength { node, epoch, length_ms: grants.new_length_ms(lease, now_ms)? })
+            }));
+        }
+        (changes, fences.into_iter().min())
+    }
+
+    /// Records that a change was applied. No earlier one can follow it in the log.
+    pub fn applied(&mut self, change: &AvailabilityChange) {
+        if let AvailabilityChange::SetLength { node, .. } = change {
+            self.nodes.entry(*node).and_modify(|grants| grants.shorter_ms = None);
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Starts the hypervisor of a guard, from the thread for the lease.
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::process::Child;
+
+use super::lease::{LeaseThread, Run};
+use super::{Isolation, files};
+use crate::folder::Plan;
+use crate::process;
+use crate::qmp::PauseMonitor;
+
+/// Starts the hypervisor with its ends of the first monitor and of the serial console.
+pub(super) fn hypervisor(
+    plan: &Plan,
+    isolation: &Isolation,
+    monitor: UnixStream,
+    serial: UnixStream,
+) -> Result<(LeaseThread, Child), String> {
+    let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((PauseMonitor::new(ours)?, theirs)));
+    let (pause_monitor, theirs) = pair.map_err(|error| format!("prepare the third monitor: {error}"))?;
+    let files = files::open(plan, &isolation.rights, theirs)?;
+    // The working directory is the VM's folder.
+    let vm = std::env::current_dir().ok().and_then(|folder| folder.file_name()?.to_str()?.parse().ok());
+    let run = Run { vm, epoch: plan.epoch, terms: plan.lease.clone(), monitor: pause_monitor };
+
+    let (program, argv, rights) = (plan.program.clone(), plan.argv.clone(), isolation.rights.clone());
+    let spawn = move || process::spawn_hypervisor(&program, &argv, monitor.into(), serial.into(), files, &rights);
+    LeaseThread::start(run, spawn).map_err(|error| cannot_start(plan, isolation, &error))
+}
+
+/// Returns the error for a program that did not start. A guest with a user of its own may lack permissions that root
+/// has.
+fn cannot_start(plan: &Plan, isolation: &Isolation, error: &io::Error) -> String {
+    let program = plan.program.display();
+    match &isolation.rights.account {
+        Some(account) if error.kind() == io::ErrorKind::PermissionDenied => format!(
+            "start {program}: {error}; the guest runs as user {}, so others must be allowed to run the program",
+            account.id
+        ),
+        _ => format!("start {program}: {error}"),
+    }
+}

@@ -1,0 +1,68 @@
+//! Ends a run at once, and waits until its processes are gone.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use super::QemuDriver;
+use crate::driver::StopError;
+use crate::folder::{Folder, GuardRecord};
+use crate::guard;
+use crate::observe::observe;
+
+/// Time for a guard to record the exit after a kill order. After that the guard is killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a guard that no longer accepts orders to write its last record. It only waits for its viewers and the disk.
+const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between two attempts to take the lock of a guard without a readable record.
+const LOCK_POLL: Duration = Duration::from_millis(10);
+
+impl QemuDriver {
+    /// Ends a run and waits until the guard and the hypervisor are gone. Kills the guard if it does not obey.
+    fn end(&self, folder: &Folder, record: &GuardRecord) -> io::Result<()> {
+        let guard = record.guard.open();
+        let hypervisor = record.hypervisor.open();
+        let ordered = guard::order_kill(folder);
+        if let Some(guard) = guard {
+            // A guard that refuses the order may be about to end, and still has to write its exit record.
+            let timeout = if ordered.is_ok() { KILL_TIMEOUT } else { ENDING_TIMEOUT };
+            if !guard.wait(timeout) {
+                guard.kill()?;
+            }
+            if !guard.wait(KILL_TIMEOUT) {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the guard does not end"));
+            }
+        }
+        match hypervisor {
+            Some(hypervisor) if !hypervisor.wait(KILL_TIMEOUT) => {
+                Err(io::Error::new(io::ErrorKind::TimedOut, "the hypervisor does not end"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn kill_locked(&self, vm: &str) -> Result<(), StopError> {
+        let unknown = || StopError::Unknown { vm: vm.to_owned() };
+        let folder = self.folder(vm).ok_or_else(unknown)?;
+        let ended = match observe(&folder, vm, true).ok_or_else(unknown)?.guard {
+            Some(record) => self.end(&folder, &record),
+            None => end_unrecorded(&folder),
+        };
+        ended.map_err(|source| StopError::Guard { doing: format!("kill vm {vm}"), source })
+    }
+}
+
+/// Ends a guard whose record cannot be read. Its file lock shows whether it is alive.
+fn end_unrecorded(folder: &Folder) -> io::Result<()> {
+    if folder.lock()?.is_some() {
+        return Ok(());
+    }
+    guard::order_kill(folder)?;
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    while folder.lock()?.is_none() {
+        if Instant::now() >= deadline {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the guard does not end"));
+        }
+        std::thread::sleep(LOCK_POLL);
+    }
+    Ok(())
+}

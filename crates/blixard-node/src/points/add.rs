@@ -1,0 +1,46 @@
+//! Adds a snapshot that another node has made to those of a VM.
+
+use std::io;
+
+use blixard_core::{PointId, VmId};
+use blixard_repository::{Progress, VmStore};
+use blixard_runtime::tasks;
+use tokio_util::sync::CancellationToken;
+
+use super::attempt::Needs;
+use super::work::Work;
+use super::{PointWorker, RESERVE_BYTES};
+
+impl PointWorker {
+    /// Lets `copy` write a snapshot, unless the VM has it. The store then has all chunks of the VM's present disks, so
+    /// that `copy` has to fetch only the others.
+    pub(crate) async fn add_snapshot(
+        &self,
+        vm: VmId,
+        id: PointId,
+        copy: impl FnOnce(&VmStore, &Progress) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let launches = vec![self.services.agent.describe_disks(vm).await.map_err(io::Error::other)?];
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        let turn = self.turn(vec![vm], Needs { is_background: false, reserve_bytes: RESERVE_BYTES }, cancel).await;
+
+        let (services, runtime) = (self.services.clone(), tokio::runtime::Handle::current());
+        let add = move || {
+            // All attempts use one id, so that each finds what an earlier one has left.
+            let (turn, store, temporary) = (turn, services.snapshots_of(vm), PointId(id.0.map(|byte| !byte)));
+            let work = Work { services: &services, runtime, vm, launches, progress: &turn.progress };
+            let added = store
+                .manifest(id)
+                .map(drop)
+                .or_else(|_| work.make_point(&store, temporary, None).and_then(|_| copy(&store, &turn.progress)));
+
+            store.delete(&[temporary])?;
+            if added.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::StorageFull) {
+                store.free_space(&Progress::new(|| Ok(())))?;
+            }
+            added
+        };
+        tasks::blocking(add).await?
+    }
+}

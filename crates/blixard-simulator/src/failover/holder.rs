@@ -1,0 +1,137 @@
+//! A node's side of its lease, with the bugs that can be planted around the product's code.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_consensus::lease::{self, LeaseHost};
+use blixard_core::{AvailabilityChange, Change, GuardOrder, HolderId, Lease, LeaseRequest, Permit};
+use futures::future::BoxFuture;
+
+use crate::guards;
+use crate::member::Raft;
+use crate::node::propose_once;
+use crate::planted::Planted;
+use crate::runtime;
+use crate::world::{World, id, within};
+
+/// Length of the lease of a node that stops. The product's is longer, which would only slow a run down.
+pub(super) const LONG_LEASE_MS: u64 = 15_000;
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+pub(super) struct Host {
+    world: Arc<World>,
+    raft: Raft,
+    number: u64,
+    holder: HolderId,
+}
+
+impl Host {
+    pub(super) fn new(world: Arc<World>, raft: Raft, number: u64) -> Self {
+        let random = HolderId(u128::from(world.rng.between(0, u64::MAX - 1)).to_be_bytes());
+        let holder = world.with_fleet(|fleet| fleet.host(number).permit.as_ref().map_or(random, |it| it.holder));
+        Self { world, raft, number, holder }
+    }
+
+    /// Reads this node's lease from the state of a leader that it reaches.
+    async fn lease_at_leader(&self) -> Option<Lease> {
+        let leads = |number: &u64| self.world.raft_of(*number).is_some_and(|(raft, _)| raft.view().is_leader());
+        let (leader, node) = (self.world.numbers().into_iter().find(leads)?, id(self.number));
+        let read = move |raft: Raft| async move { raft.read(|state| state.availability.leases.get(&node).copied()) };
+        within(LOOK_EVERY, self.world.ask(self.number, leader, read)).await.ok()?
+    }
+
+    async fn request(&self, mut wanted: LeaseRequest) -> Option<u64> {
+        match self.world.planted {
+            Some(Planted::HolderIgnored) => {
+                wanted.holder = self.lease_at_leader().await?.holder.unwrap_or(wanted.holder);
+            }
+            Some(Planted::LeaseEpochIgnored) => wanted.epoch = self.lease_at_leader().await?.epoch,
+            _ => {}
+        }
+        let granted = lease::request(&self.raft, wanted).await;
+        if granted.is_none() && self.world.is_planted(Planted::GrantsDuringFence) {
+            let lease = self.lease_at_leader().await?;
+            return (lease.epoch == wanted.epoch && lease.holder == Some(wanted.holder)).then_some(lease.length_ms);
+        }
+        granted
+    }
+}
+
+impl LeaseHost for Host {
+    fn holder(&self) -> HolderId {
+        self.holder
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.world.with_host(self.number, |host| host.hardware.boot_ms())
+    }
+
+    fn renew(&self, mut wanted: LeaseRequest) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async move {
+            if self.world.with_fleet(|fleet| fleet.host(self.number).is_stopping) {
+                wanted.length_ms = LONG_LEASE_MS;
+            }
+            let (asked_ms, length_ms) = (self.now_ms(), self.request(wanted).await?);
+            if let Some(time) = self.world.with_fleet(|fleet| fleet.host(self.number).stall_after_grant.take()) {
+                crate::chaos::isolate(&self.world, self.number);
+                runtime::sleep(time).await;
+            }
+            Some(match self.world.planted {
+                Some(Planted::LeaseFromAnswer) => length_ms + self.now_ms() - asked_ms,
+                // The guests execute for as long as the leader waits.
+                Some(Planted::NoClockMargin) => length_ms + length_ms / 4 + 200,
+                _ => length_ms,
+            })
+        })
+    }
+
+    fn publish(&self, permit: &Permit) {
+        self.world.with_fleet(|fleet| fleet.host(self.number).permit = Some(permit.clone()));
+    }
+}
+
+/// Gives the guards the orders that the product decides on. Never returns.
+pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) {
+    while raft.barrier().await.is_err() {}
+    let mut done = BTreeMap::new();
+    loop {
+        let orders = raft.read(|state| state.guard_orders(id(number)));
+        done.retain(|vm, order| orders.get(vm) == Some(order));
+        for (vm, order) in orders {
+            // An order may be outdated when it arrives.
+            runtime::sleep(world.rng.millis(0, 20)).await;
+            if done.contains_key(&vm) || !guards::give(&world, number, vm, order) {
+                continue;
+            }
+            if let GuardOrder::Enforce(at, protection) = order {
+                let change = AvailabilityChange::Enforced { vm, at, number: protection };
+                propose_once(&raft, Change::Availability(change)).await;
+            } else {
+                done.insert(vm, order);
+            }
+        }
+        runtime::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// The bug of a new leader that does not wait for the grants of earlier ones: it fences the nodes that do not answer.
+pub(super) async fn fence_at_once(world: Arc<World>, raft: Raft, number: u64) {
+    let mut term = 0;
+    while world.is_planted(Planted::NoWaitInNewTerm) {
+        runtime::sleep(LOOK_EVERY).await;
+        if !raft.view().is_leader() || std::mem::replace(&mut term, raft.view().term) == term {
+            continue;
+        }
+        for (node, lease) in raft.read(|state| state.availability.leases.clone()) {
+            if !world.network.deliver(node.0, number).await {
+                let (epoch, length_ms) = (lease.epoch, lease.length_ms);
+                propose_once(
+                    &raft,
+                    Change::Availability(AvailabilityChange::SetHolder { node, epoch, holder: None, length_ms }),
+                )
+                .await;
+            }
+        }
+    }
+}

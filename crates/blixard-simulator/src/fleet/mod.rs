@@ -1,0 +1,82 @@
+//! State of the guards, permits and replicas of all hosts.
+
+mod oracle;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use blixard_core::{Enforcer, Permit, State, UnixMs, VmId};
+
+use super::thread::virtual_ns;
+pub(crate) use oracle::{Guest, Oracle};
+
+/// Everything of the scenario with protected VMs that outlives the process of a node.
+#[derive(Default)]
+pub(crate) struct Fleet {
+    pub(crate) hosts: BTreeMap<u64, HostState>,
+    pub(crate) guards: Vec<Guard>,
+    pub(crate) oracle: Oracle,
+    /// True in a run whose faults must pause no guest.
+    pub(crate) is_gentle: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct HostState {
+    /// The file in memory. A reboot and a copy of the data directory lose it.
+    pub(crate) permit: Option<Permit>,
+    /// True times until which the host is suspended, its guards are stopped, and its guests cannot write.
+    pub(crate) suspended_until_ms: u64,
+    pub(crate) guards_stopped_until_ms: u64,
+    pub(crate) full_until_ms: u64,
+    /// Time for which the node's process stalls after its next grant.
+    pub(crate) stall_after_grant: Option<Duration>,
+    /// True while the node asks for a long lease, as before a restart.
+    pub(crate) is_stopping: bool,
+    pub(crate) replicas: BTreeMap<VmId, Copy>,
+}
+
+impl Fleet {
+    pub(crate) fn host(&mut self, number: u64) -> &mut HostState {
+        self.hosts.entry(number).or_default()
+    }
+
+    /// Records a state that a node has applied.
+    pub(crate) fn applied(&mut self, index: u64, state: &State) {
+        self.oracle.applied(index, state);
+    }
+}
+
+pub(crate) struct Guard {
+    pub(crate) guest: Guest,
+    pub(crate) enforcer: Enforcer,
+    pub(crate) has_ended: bool,
+    /// Times of the host's clock at which the kernel kills the guest, and at which the guard wakes up.
+    pub(crate) timer_ms: Option<u64>,
+    pub(crate) look_ms: Option<u64>,
+    pub(crate) executes: bool,
+    /// True time at which the hypervisor carries out a pause.
+    pub(crate) pause_ms: Option<u64>,
+    /// True time at which the guard asks to repeat a write, while the hypervisor has paused the guest for a full disk.
+    pub(crate) retry_ms: Option<u64>,
+    /// Last permit of a host that is cut off for good, while a copy of its data directory runs in its place.
+    pub(crate) of_original: Option<Permit>,
+}
+
+/// A replica, with the times of its points by the clock of its host.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Copy {
+    pub(crate) written: Option<UnixMs>,
+    pub(crate) flushed: Option<UnixMs>,
+    /// Newest point that another node was told of.
+    pub(crate) confirmed: Option<UnixMs>,
+}
+
+impl Copy {
+    pub(crate) fn after_power_loss(self) -> Self {
+        Self { written: self.flushed, ..self }
+    }
+}
+
+pub(crate) fn true_ms() -> u64 {
+    virtual_ns() / 1_000_000
+}

@@ -1,0 +1,69 @@
+//! Judges guests in true time. It reads only plain fields of the state, and shares no logic with the product.
+//!
+//! - A guest never executes after a later, protected guest of its VM has executed.
+//! - A guest whose guard has confirmed its protection does not execute while its node is fenced.
+//! - A guest that was never protected never pauses. With only gentle faults, none does, and no node is fenced.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_core::{State, VmId};
+
+#[derive(Default)]
+pub(crate) struct Oracle {
+    /// Index of the newest state that any node has applied. The next two fields come from it.
+    index: u64,
+    fenced: BTreeSet<u64>,
+    /// Host and epoch of each VM with a confirmed protection.
+    enforced: BTreeMap<VmId, (u64, u64)>,
+    ever_protected: BTreeSet<VmId>,
+    /// Number of the latest guest of each VM that has executed with a confirmed protection.
+    latest: BTreeMap<VmId, usize>,
+}
+
+/// One start of a VM. Later starts have higher numbers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Guest {
+    pub(crate) vm: VmId,
+    pub(crate) host: u64,
+    pub(crate) epoch: u64,
+    pub(crate) number: usize,
+}
+
+impl Oracle {
+    pub(crate) fn applied(&mut self, index: u64, state: &State) {
+        if index <= self.index {
+            return;
+        }
+        let (leases, protections) = (&state.availability.leases, &state.availability.protections);
+        let place = |vm: &VmId| state.vms[vm].placement.map(|at| (*vm, (at.node.0, at.epoch)));
+        self.index = index;
+        self.fenced = leases.iter().filter(|(_, it)| it.fenced_at.is_some()).map(|(node, _)| node.0).collect();
+        self.enforced = protections.iter().filter(|(_, it)| it.is_enforced).filter_map(|(vm, _)| place(vm)).collect();
+        self.ever_protected.extend(protections.keys());
+    }
+
+    pub(crate) fn is_protected(&self, guest: Guest) -> bool {
+        self.enforced.get(&guest.vm) == Some(&(guest.host, guest.epoch))
+    }
+
+    pub(crate) fn executes(&mut self, guest: Guest, is_gentle: bool) -> Result<(), String> {
+        let (vm, host) = (guest.vm.short(), guest.host);
+        if self.latest.get(&guest.vm).is_some_and(|latest| *latest > guest.number) {
+            return Err(format!("vm {vm} executes on host {host} after a later guest of it has executed"));
+        }
+        if self.fenced.contains(&host) && (is_gentle || self.is_protected(guest)) {
+            return Err(format!("vm {vm} executes on host {host}, which is fenced"));
+        }
+        if self.is_protected(guest) {
+            self.latest.insert(guest.vm, guest.number);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn pauses(&self, guest: Guest, is_gentle: bool) -> Result<(), String> {
+        match is_gentle || !self.ever_protected.contains(&guest.vm) {
+            true => Err(format!("vm {} is paused on host {} without need", guest.vm.short(), guest.host)),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Guests, their guards and the kernel's timer. They do not depend on the node's process.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_core::{Enforcer, GuardOrder, GuardStep, Halted, LocalVmState, Placement, VmId};
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
+
+use crate::fleet::{Fleet, Guard, Guest, HostState, Oracle, true_ms};
+use crate::planted::Planted;
+use crate::world::{World, exited};
+
+/// Step of true time in which guests, guards and timers act.
+const TICK: Duration = Duration::from_millis(10);
+/// Interval at which a guard lets a guest repeat a write that has failed.
+const RETRY_WRITE_EVERY_MS: u64 = 500;
+
+/// Starts a guest, with the number of its protection.
+pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection: Option<u64>) {
+    world.with_fleet(|fleet| {
+        fleet.guards.iter_mut().filter(|it| it.is_of(host, vm)).for_each(|it| it.has_ended = true);
+        fleet.guards.push(Guard {
+            guest: Guest { vm, host, epoch, number: fleet.guards.len() },
+            enforcer: Enforcer::new(protection),
+            has_ended: false,
+            timer_ms: None,
+            look_ms: Some(0),
+            executes: protection.is_none(),
+            pause_ms: None,
+            retry_ms: None,
+            of_original: None,
+        });
+    });
+}
+
+/// Loses all that a host has only in memory.
+pub(crate) fn power_lost(world: &World, number: u64) {
+    world.with_fleet(|fleet| {
+        let replicas = std::mem::take(&mut fleet.host(number).replicas);
+        let replicas = replicas.into_iter().map(|(vm, copy)| (vm, copy.after_power_loss())).collect();
+        *fleet.host(number) = HostState { replicas, ..HostState::default() };
+    });
+}
+
+/// Lets the protected guests of a host go on where no node sees them.
+pub(crate) fn leave_original(world: &World, number: u64) {
+    world.with_fleet(|fleet| {
+        let permit = fleet.host(number).permit.take();
+        for guard in fleet.guards.iter_mut().filter(|it| it.is_of(number, it.guest.vm)) {
+            guard.of_original = permit.clone().filter(|_| fleet.oracle.is_protected(guard.guest));
+        }
+    });
+    world.with_host(number, |host| {
+        host.guests
+            .vms
+            .values_mut()
+            .for_each(|found| found.state = exited("the guard is gone", true, blixard_core::UnixMs(0)));
+    });
+}
+
+pub(crate) fn paused_guests(world: &World, host: u64) -> BTreeMap<VmId, Halted> {
+    world.with_fleet(|fleet| {
+        let paused = fleet.guards.iter().filter(|it| it.is_of(host, it.guest.vm) && !it.executes);
+        paused.map(|it| (it.guest.vm, Halted::new("it is paused".to_owned(), true))).collect()
+    })
+}
+
+pub(crate) fn executes(world: &World, vm: VmId, at: Placement) -> bool {
+    world.with_fleet(|fleet| {
+        fleet.guards.iter().any(|it| it.is_of(at.node.0, vm) && it.guest.epoch == at.epoch && it.executes)
+    })
+}
+
+/// Gives an order to a guard. Returns true if it was carried out.
+pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardOrder) -> bool {
+    let now_ms = world.with_host(number, |host| host.hardware.boot_ms());
+    world.with_fleet(|Fleet { hosts, guards, oracle, is_gentle }| {
+        let host = hosts.entry(number).or_default();
+        let Some(guard) = guards.iter_mut().find(|it| it.is_of(number, vm)) else { return false };
+        if true_ms() < host.guards_stopped_until_ms {
+            return false;
+        }
+        guard.read_permit(host);
+        let is_done = match order {
+            GuardOrder::Enforce(at, number) => at.epoch == guard.guest.epoch && guard.enforcer.enforce(number, now_ms),
+            GuardOrder::Release(number) => {
+                guard.enforcer.release(number);
+                true
+            }
+            _ => false,
+        };
+        guard.run_steps(world, now_ms, oracle, *is_gentle);
+        is_done
+    })
+}
+
+/// Never returns.
+pub(crate) async fn run(world: Arc<World>) {
+    loop {
+        SimRuntime::sleep(TICK).await;
+        world.with_fleet(|Fleet { hosts, guards, oracle, is_gentle }| {
+            for guard in guards.iter_mut().filter(|guard| !guard.has_ended) {
+                guard.tick(&world, hosts.entry(guard.guest.host).or_default(), oracle, *is_gentle);
+            }
+        });
+    }
+}
+
+fn judge(world: &World, result: Result<(), String>) {
+    if let Err(violation) = result {
+        world.with_oracle(|oracle| oracle.violation(violation));
+    }
+}
+
+impl Guard {
+    fn is_of(&self, host: u64, vm: VmId) -> bool {
+        !self.has_ended && self.of_original.is_none() && (self.guest.host, self.guest.vm) == (host, vm)
+    }
+
+    fn read_permit(&mut self, host: &HostState) {
+        let permit = self.of_original.as_ref().or(host.permit.as_ref());
+        self.enforcer.renew(permit.and_then(|it| it.end_for(self.guest.vm, self.guest.epoch)).unwrap_or(0));
+    }
+
+    /// Returns the time of the host's clock, unless the guest has ended.
+    fn run_kernel(&mut self, world: &World) -> Option<u64> {
+        world.with_host(self.guest.host, |host| {
+            let now_ms = host.hardware.boot_ms();
+            let is_due = self.timer_ms.is_some_and(|end_ms| now_ms >= end_ms);
+            let found = host.guests.vms.get_mut(&self.guest.vm).filter(|_| self.of_original.is_none());
+            let running = found.filter(|found| matches!(found.state, LocalVmState::Running { .. }));
+            self.has_ended = is_due || running.is_none() && self.of_original.is_none();
+            if let Some(found) = running.filter(|_| is_due) {
+                found.state = exited("the guard died", false, blixard_core::UnixMs(0));
+            }
+            (!self.has_ended).then_some(now_ms)
+        })
+    }
+
+    fn tick(&mut self, world: &World, host: &HostState, oracle: &mut Oracle, is_gentle: bool) {
+        let true_ms = true_ms();
+        let Some(now_ms) = (true_ms >= host.suspended_until_ms).then(|| self.run_kernel(world)).flatten() else {
+            return;
+        };
+        let is_paused = self.pause_ms.is_some_and(|at_ms| true_ms >= at_ms);
+        self.executes &= !is_paused;
+        if self.executes {
+            judge(world, oracle.executes(self.guest, is_gentle));
+            if true_ms < host.full_until_ms {
+                (self.executes, self.retry_ms) = (false, Some(true_ms + RETRY_WRITE_EVERY_MS));
+            }
+        }
+
+        let has_retry = self.retry_ms.is_some_and(|at_ms| true_ms >= at_ms);
+        let is_awake = is_paused || has_retry || self.look_ms.is_some_and(|at_ms| now_ms >= at_ms);
+        if !is_awake || true_ms < host.guards_stopped_until_ms {
+            return;
+        }
+        if is_paused {
+            self.pause_ms = None;
+            self.enforcer.confirm_pause();
+        }
+        if has_retry {
+            self.retry_ms = Some(true_ms + RETRY_WRITE_EVERY_MS);
+            self.executes |= world.is_planted(Planted::ResumeAfterFullDisk);
+            self.enforcer.retry_write();
+        }
+        self.read_permit(host);
+        self.run_steps(world, now_ms, oracle, is_gentle);
+    }
+
+    fn run_steps(&mut self, world: &World, now_ms: u64, oracle: &Oracle, is_gentle: bool) {
+        for step in self.enforcer.steps(now_ms) {
+            match step {
+                GuardStep::SetTimer(end_ms) => self.timer_ms = end_ms.filter(|_| !world.is_planted(Planted::NoTimer)),
+                GuardStep::Resume => (self.executes, self.retry_ms) = (true, None),
+                _ => {
+                    // A hypervisor that waits for a disk pauses late.
+                    let delay_ms = world.rng.between(0, if world.rng.percent(10) { 3_000 } else { 100 });
+                    self.pause_ms = Some(true_ms() + delay_ms);
+                    judge(world, oracle.pauses(self.guest, is_gentle));
+                }
+            }
+        }
+        self.look_ms = self.enforcer.next_look_ms(now_ms).map(|wait_ms| now_ms + wait_ms);
+    }
+}
