@@ -153,8 +153,11 @@ for host in 3 2 3; do
     first=$(count_on /dev/vda) second=$(count_on /dev/sda)
     echo "counters: $first and $second"
     same "$((first - second >= 0 && first - second <= 1 && second > start_count))" 1
+    before=$(sent_mib) epoch=$(blixard vm status db -o json | field epoch)
     start "$host"
     soon status_has "node $host: whole"
-    soon sh -c 'blixard vm snapshot list db | grep -q before-failover'
+    soon sh -c "blixard vm snapshot list db | grep -q before-failover-$((epoch - 1))"
+    echo "sent $(($(sent_mib) - before)) MiB for the replica and the snapshot"
+    [ $(($(sent_mib) - before)) -le 10 ]
     same "$(find /proc/[0-9]*/fd -lname "*/vms/$id/disk.qcow2" -printf '%l\n' 2>/dev/null | grep -c "node$host/" || true)" 0
 done

@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use blixard_hypervisor::PermitFile;
-use blixard_lab::{Cut, Family, Firewall, Host, Lab, Link};
+use blixard_lab::{Cut, Family, Firewall, Host, Lab, Link, Segment};
 use blixard_node::api::Client;
 use blixard_node::transport::Registry;
 use blixard_node::user::UserState;
@@ -144,6 +144,13 @@ impl Cluster {
         let (lab, host) = self.lab.as_mut().zip(member.host).expect("only a cluster in a lab has hosts of its own");
         lab.renumber(host).unwrap();
         *member = Member { child: member.child.take(), ..Member::on(lab, host) };
+    }
+
+    /// Lets a node that does not run start on a new host the next time.
+    pub(crate) fn change_host(&mut self, id: usize, segment: Segment) {
+        let lab = self.lab.as_mut().expect("only a cluster in a lab has hosts of its own");
+        let host = lab.host(segment, Link::default()).unwrap();
+        self.members[id - 1] = Member::on(lab, host);
     }
 
     /// Returns the lab and the host of a node.

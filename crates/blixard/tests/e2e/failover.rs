@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use blixard_hypervisor::PermitFile;
-use blixard_lab::{Cut, Family, Link};
+use blixard_lab::{Cut, Family, Link, Segment};
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
@@ -175,8 +175,10 @@ fn a_host_that_shuts_down_hands_over_all_writes(watched: &mut Watched, programs:
 #[test]
 fn a_vm_never_runs_twice_under_random_faults() {
     let _permits = GuestPermits::acquire(1);
-    let (mut watched, mut random) =
-        (Watched::start(Cluster::in_lab(Plan::qemu(3)), "--ha --replicas 2"), Random::seeded());
+    let (mut lab, lan) = new_lab(Family::V4);
+    let hosts = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
+    let cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
+    let (mut watched, mut random) = (Watched::start(cluster, "--ha --replicas 2"), Random::seeded());
     let rounds = number_in("BLIXARD_E2E_ROUNDS").map_or(3, |rounds| 2 * rounds);
     for round in 0..rounds {
         let ((boot, view), fault) = (watched.protected(), random.below(8));
@@ -210,7 +212,7 @@ fn a_vm_never_runs_twice_under_random_faults() {
                 watched.watch_for(time);
                 watched.restart(host);
             }
-            _ => run_a_copy(&mut watched, &boot),
+            _ => run_a_copy(&mut watched, &boot, lan),
         }
     }
     watched.protected();
@@ -219,8 +221,8 @@ fn a_vm_never_runs_twice_under_random_faults() {
     println!("{rounds} faults, {} boots", boots.len());
 }
 
-/// Starts a node on a copy of its data directory, while the guest of the original runs on.
-fn run_a_copy(watched: &mut Watched, boot: &Boot) {
+/// Starts a node on another host with a copy of its data directory, while the guest of the original runs on.
+fn run_a_copy(watched: &mut Watched, boot: &Boot, lan: Segment) {
     let (data, original) = (watched.cluster.data_dir(boot.host), watched.cluster.env.path("original"));
     let permit = PermitFile::of(&data).unwrap();
     watched.cluster.kill(&[boot.host]);
@@ -231,6 +233,8 @@ fn run_a_copy(watched: &mut Watched, boot: &Boot) {
     for record in files(&data.join("vms")).into_iter().filter(|file| file.ends_with("guard.json")) {
         fs::write(&record, fs::read_to_string(&record).unwrap().replace(boot_id.trim(), "another")).unwrap();
     }
+    watched.cluster.change_host(boot.host, lan);
+    watched.observer.listen(&watched.cluster, boot.host);
     watched.restart(boot.host);
     watched.boot_after(boot);
     watched.observer.running("db");
@@ -285,9 +289,11 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
     eventually("the pause", || observer.boots_of("db").pop().filter(|it| it.last_at.elapsed() > PAUSE * 2));
     assert!(watched.run(host, "vm status db").stdout.contains("a protected guest pauses while"));
     // The guest's own host is back last, long after the others have a leader.
+    let (outage, apart) = if rounds.is_some() { (120, 20) } else { (0, 12) };
+    watched.watch_for(Duration::from_secs(outage));
     (1..=3).filter(|other| *other != host).for_each(|other| watched.cluster.heal(other));
     eventually("a leader", || watched.cluster.ask(other_than(host), &["cluster", "token", "create"]));
-    watched.watch_for(Duration::from_secs(12));
+    watched.watch_for(Duration::from_secs(apart));
     watched.cluster.heal(host);
     assert!(observer.take_gap("db") > PAUSE && observer.boots_of("db").len() == 1);
     assert!(observer.take_gap("plain") < PAUSE);

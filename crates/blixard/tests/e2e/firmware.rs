@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, guest_file};
+use crate::guests::{GuestPermits, guest_file, kill_guests};
 use crate::program::{TIMEOUT, eventually};
 
 const CD_SECTOR: usize = 2048;
@@ -51,7 +51,7 @@ fn uefi_disk() -> Vec<u8> {
 #[test]
 fn a_cd_and_a_disk_for_uefi_boot() {
     let _permits = GuestPermits::acquire(1);
-    let cluster = Cluster::start(Plan::qemu(1));
+    let cluster = Cluster::start(Plan::qemu(3));
     let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
     let prints = |vm, text: &str| eventually(text, || cluster.vm_log(1, vm).contains(text).then_some(()));
 
@@ -70,10 +70,10 @@ fn a_cd_and_a_disk_for_uefi_boot() {
 
     cluster.env.write("uefi.raw", uefi_disk());
     run("image import uefi.raw").ends_with(0);
-    let vm = run("vm create modern --image uefi -o json").ends_with(0).json();
+    let vm = run("vm create modern --image uefi --node 3 -o json").ends_with(0).json();
     prints("modern", "BdsDxe: starting Boot");
     assert!(cluster.vm_log(1, "modern").contains("UEFI Misc Device"));
-    let variables = std::fs::read(cluster.vm_dir(1, &vm).join("uefi-vars.fd")).unwrap();
+    let variables = std::fs::read(cluster.vm_dir(3, &vm).join("uefi-vars.fd")).unwrap();
     let name: Vec<u8> = "BootOrder".encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert!(
         variables.windows(name.len()).any(|bytes| bytes == name),
@@ -85,4 +85,18 @@ fn a_cd_and_a_disk_for_uefi_boot() {
     run("vm create kernel --image tiny --no-wait").ends_with(0);
     cluster.wait_for_vm(1, "kernel", "running", |vm| vm["phase"] == "running");
     assert!(run("vm screen kernel").ends_with(6).stderr.contains("vm set kernel --screen"));
+    run("vm stop kernel --force").ends_with(0);
+    run("vm set modern --ha --unset node").ends_with(0);
+    boots_after_a_failover(cluster);
+}
+
+fn boots_after_a_failover(mut cluster: Cluster) {
+    let vm = cluster.wait_for_vm(1, "modern", "protected", |vm| vm["options"]["protection"]["is_protected"] == true);
+    let spare = vm["options"]["replicas"][0]["node"].as_u64().unwrap() as usize;
+    let replica = cluster.data_dir(spare).join("vms/replicas").join(vm["id"].as_str().unwrap());
+    assert!(replica.join("uefi-vars.fd").exists());
+    cluster.kill(&[3]);
+    kill_guests(&cluster.data_dir(3));
+    cluster.wait_for_vm(1, "modern", "running elsewhere", |vm| vm["node"] == spare && vm["phase"] == "running");
+    eventually("the boot", || cluster.vm_log(1, "modern").contains("BdsDxe: starting Boot").then_some(()));
 }

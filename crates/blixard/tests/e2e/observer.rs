@@ -72,19 +72,20 @@ impl Observer {
         cluster.run(1, &import).ends_with(0);
 
         let observer = Self::default();
-        for host in 1..=cluster.size() {
-            let (listener, observer) =
-                (cluster.on_host(host, || TcpListener::bind("127.0.0.1:7777").unwrap()), observer.clone());
-            std::thread::spawn(move || {
-                for stream in listener.incoming().flatten() {
-                    let observer = observer.clone();
-                    std::thread::spawn(move || {
-                        observer.follow(host, BufReader::new(stream).lines().map_while(Result::ok))
-                    });
-                }
-            });
-        }
+        (1..=cluster.size()).for_each(|host| observer.listen(cluster, host));
         observer
+    }
+
+    /// Listens on the present host of a node.
+    pub(crate) fn listen(&self, cluster: &Cluster, host: usize) {
+        let (listener, observer) =
+            (cluster.on_host(host, || TcpListener::bind("127.0.0.1:7777").unwrap()), self.clone());
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let observer = observer.clone();
+                std::thread::spawn(move || observer.follow(host, BufReader::new(stream).lines().map_while(Result::ok)));
+            }
+        });
     }
 
     fn boots(&self) -> MutexGuard<'_, Vec<Boot>> {

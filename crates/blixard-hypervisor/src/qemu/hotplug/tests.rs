@@ -48,7 +48,8 @@ impl PausedQemu {
             let is_written = file.handing == FileAccess::ReadWrite;
             OwnedFd::from(File::options().read(true).write(is_written).open(folder.path().join(&file.path)).unwrap())
         });
-        let sockets = ["monitor", "agent", "pause"].map(|name| UnixListener::bind(folder.path().join(name)).unwrap().into());
+        let sockets =
+            ["monitor", "agent", "pause"].map(|name| UnixListener::bind(folder.path().join(name)).unwrap().into());
         let fds: Vec<_> = files.chain(sockets).map(|fd| fcntl_dupfd_cloexec(fd, SPARE_FD).unwrap()).collect();
 
         // Other tests may use the descriptors that QEMU expects, so a shell renumbers them.
