@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_hypervisor::PermitFile;
 use blixard_lab::{Cut, Family, Link, Segment};
 use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
@@ -212,7 +213,7 @@ fn a_vm_never_runs_twice_under_random_faults() {
                 watched.watch_for(time);
                 watched.restart(host);
             }
-            _ => run_a_copy(&mut watched, &boot, lan),
+            _ => run_a_copy(&mut watched, &boot, processes.hypervisor, lan),
         }
     }
     watched.protected();
@@ -222,12 +223,15 @@ fn a_vm_never_runs_twice_under_random_faults() {
 }
 
 /// Starts a node on another host with a copy of its data directory, while the guest of the original runs on.
-fn run_a_copy(watched: &mut Watched, boot: &Boot, lan: Segment) {
+fn run_a_copy(watched: &mut Watched, boot: &Boot, hypervisor: Pid, lan: Segment) {
     let (data, original) = (watched.cluster.data_dir(boot.host), watched.cluster.env.path("original"));
     let permit = PermitFile::of(&data).unwrap();
     watched.cluster.kill(&[boot.host]);
     fs::rename(&data, &original).unwrap();
+    // `cp` would otherwise copy the disks at different instants. After a slow copy, the timer has killed the guest.
+    kill(hypervisor, Signal::SIGSTOP).unwrap();
     assert!(Command::new("cp").arg("-a").args([&original, &data]).status().unwrap().success());
+    let _ = kill(hypervisor, Signal::SIGCONT);
     // Another host has another boot id, and so does not find the processes of the original.
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     for record in files(&data.join("vms")).into_iter().filter(|file| file.ends_with("guard.json")) {
