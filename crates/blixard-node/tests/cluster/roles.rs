@@ -138,6 +138,7 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/volumes/{volume}/replicas", Viewer),
     ("POST", "/v1/vms/{name}/failover", Operator),
     ("POST", "/v1/volumes/{volume}/failover", Operator),
+    ("GET", "/v1/cluster/what-if", Viewer),
 ];
 
 /// Connects to a node, and retries until the node knows the key.

@@ -43,7 +43,8 @@ fn every_command_shows_examples() {
                     client id|cluster clients|cluster discover|cluster dns-record|cluster grant|cluster join|\
                     cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster rotate-logins|\
                     cluster set|cluster status|cluster token create|cluster token list|cluster token revoke|\
-                    cluster transfer-leader|cluster upgrade|cluster voters|completions|config show|context add|\
+                    cluster transfer-leader|cluster upgrade|cluster voters|cluster what-if|completions|\
+                    config show|context add|\
                     context list|context remove|context show|context use|doc create|doc delete|doc export|doc get|\
                     doc join|doc leave|doc list|doc ls|doc set|doc share|doc watch|doctor|events|export|fetch|\
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\
@@ -68,6 +69,7 @@ fn the_examples_are_valid_commands() {
         "cluster transfer-leader",
         "cluster remove",
         "cluster recover",
+        "cluster what-if",
         "cluster token create",
         "cluster grant",
         "cluster revoke",
