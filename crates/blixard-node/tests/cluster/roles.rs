@@ -133,7 +133,6 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("DELETE", "/v1/volumes/{volume}", Operator),
     ("GET", "/v1/vms/{name}/mounts", Viewer),
     ("POST", "/v1/vms/{name}/unplug", Operator),
-    ("GET", "/v1/cluster/what-if", Viewer),
     ("GET", "/v1/vms/{name}/replicas", Viewer),
     ("GET", "/v1/volumes/{volume}/replicas", Viewer),
     ("POST", "/v1/vms/{name}/failover", Operator),
