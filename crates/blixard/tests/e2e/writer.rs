@@ -58,7 +58,11 @@ impl AckedWrites {
     /// Asserts that one node knows all acknowledged writes.
     #[track_caller]
     pub(crate) fn assert_kept_by(&self, cluster: &Cluster, id: usize) {
-        let list = cluster.ask(id, &["vm", "list"]).expect("the node answers");
+        // A node that still catches up answers from its last known state, and says so in a note.
+        let list: serde_json::Value = eventually("a current list of VMs", || {
+            let list = cluster.run(id, &["vm", "list", "-o", "json"]).ends_with(0);
+            list.stderr.is_empty().then(|| serde_json::from_str(&list.stdout).unwrap())
+        });
         let names: BTreeSet<String> =
             list.as_array().unwrap().iter().map(|vm| vm["name"].as_str().unwrap().to_owned()).collect();
         let missing: Vec<_> = self.created.difference(&names).filter(|name| !self.unknown.contains(*name)).collect();
