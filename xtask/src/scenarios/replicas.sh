@@ -156,7 +156,7 @@ for host in 3 2 3; do
     before=$(sent_mib) epoch=$(blixard vm status db -o json | field epoch)
     start "$host"
     soon status_has "node $host: whole"
-    soon sh -c "blixard vm snapshot list db | grep -q before-failover-$((epoch - 1))"
+    soon sh -c "'$PROGRAM' vm snapshot list db | grep -q before-failover-$((epoch - 1))"
     echo "sent $(($(sent_mib) - before)) MiB for the replica and the snapshot"
     [ $(($(sent_mib) - before)) -le 10 ]
     same "$(find /proc/[0-9]*/fd -lname "*/vms/$id/disk.qcow2" -printf '%l\n' 2>/dev/null | grep -c "node$host/" || true)" 0
