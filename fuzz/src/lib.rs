@@ -9,6 +9,7 @@
 
 mod checks;
 mod examples;
+mod guest_packets;
 mod memory;
 
 use blixard_hypervisor::decoders as hypervisor;
@@ -130,6 +131,9 @@ pub const TARGETS: &[Target] = &[
         ..PLAIN
     },
     Target { name: "guest_agent", decode: hypervisor::guest_agent, examples: examples::guest_agents, ..PLAIN },
+    Target { name: "guest_dhcp", decode: guest_packets::dhcp, examples: guest_packets::dhcp_examples, ..PLAIN },
+    Target { name: "guest_dns", decode: guest_packets::dns, examples: guest_packets::dns_examples, ..PLAIN },
+    Target { name: "guest_ip", decode: guest_packets::ip, examples: guest_packets::ip_examples, ..PLAIN },
     Target {
         name: "hop_answer",
         decode: node::hop_answer,

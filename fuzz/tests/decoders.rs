@@ -115,6 +115,7 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
         "config",
         "disk",
         "guest_agent",
+        "guest_dhcp",
         "hop_frames",
         "kernel",
         "monitor",

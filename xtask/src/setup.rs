@@ -89,7 +89,7 @@ pub enum Tool {
 /// Tools for the task `guest`.
 pub const GUEST: &[Tool] = &[Tool::QemuImg, Tool::Gzip, Tool::Zstd, Tool::Cpio, Tool::Ssh];
 /// Tools for booting a guest.
-pub const BOOT: &[Tool] = &[Tool::Qemu, Tool::QemuImg];
+pub const BOOT: &[Tool] = &[Tool::Qemu, Tool::Ip, Tool::Nft, Tool::QemuImg];
 /// Tools for `cargo xtask ci`.
 pub const TESTS: &[Tool] = &[
     Tool::Qemu,
@@ -125,13 +125,13 @@ pub const SCHEMA: &[Tool] = &[Tool::Python];
 pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk, Tool::Mtools, Tool::QemuImg];
 /// Tools for the tasks `boot` and `access`.
 pub const SCENARIOS: &[Tool] =
-    &[Tool::Qemu, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
+    &[Tool::Qemu, Tool::Nft, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
 /// Tools for the task `ansible`.
 pub const ANSIBLE: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Ansible];
 /// Tools for the benchmark `backup`.
 pub const BACKUP_COMPARATORS: &[Tool] = &[Tool::Restic, Tool::Borg];
 /// Tools for the tasks `backups` and `replicas`.
-pub const BACKUPS: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Zstd, Tool::Age];
+pub const BACKUPS: &[Tool] = &[Tool::Qemu, Tool::Nft, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Zstd, Tool::Age];
 /// Tools for the task `tutorial`.
 pub const TUTORIAL: &[Tool] =
     &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Nft, Tool::Gzip, Tool::Dpkg, Tool::Binutils];

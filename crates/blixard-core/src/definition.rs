@@ -5,6 +5,7 @@
 //! definition, and with it its revision, is the same in all releases.
 
 mod backup;
+mod card;
 pub(crate) mod check;
 mod compare;
 mod record;
@@ -24,6 +25,7 @@ use crate::{
     Strategy, VmId, VmName, VolumeName, limits,
 };
 pub use backup::{BackupPolicy, Retention, Schedule};
+pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::{Applies, Difference};
 pub use record::Definitions;
 pub(crate) use record::{Fields, Record, Stored};
@@ -145,17 +147,6 @@ impl VolumeDefinition {
 pub struct DiskDefinition {
     /// Size of the disk, at least that of the image's disk. A disk cannot shrink.
     pub size: Mebibytes,
-}
-
-/// Network card of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct CardDefinition {
-    /// Ports of the guest that are published on its host, each as `[ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]`.
-    #[serde(skip_serializing_if = "is_default", with = "text::list")]
-    #[schemars(with = "Vec<String>", length(max = limits::PUBLISH_MAX), inner(regex(pattern = text::PORT_PATTERN)))]
-    pub publish: Vec<PublishedPort>,
 }
 
 /// Input of cloud-init at the first boot of a guest.
@@ -302,19 +293,36 @@ impl VmDefinition {
         }
     }
 
-    /// Returns the published ports of all network cards.
-    pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
-        self.network_cards.iter().flat_map(|card| &card.publish)
+    /// Returns the card that has the published ports and the rules.
+    pub fn card(&self) -> &CardDefinition {
+        static NONE: CardDefinition = CardDefinition {
+            network: None,
+            publish: Vec::new(),
+            isolate: false,
+            allow: Vec::new(),
+            outbound: Outbound::All,
+        };
+        self.network_cards.last().unwrap_or(&NONE)
     }
 
-    /// Publishes ports of the first network card. Each replaces those that it collides with.
-    pub fn publish(&mut self, ports: &[PublishedPort]) {
-        for card in &mut self.network_cards {
-            card.publish.retain(|own| !ports.iter().any(|port| port.collides_with(own)));
+    /// Returns that card for a change. Adds it if there is none.
+    pub fn card_mut(&mut self) -> &mut CardDefinition {
+        if self.network_cards.is_empty() {
+            self.network_cards = default_cards();
         }
-        if let Some(card) = self.network_cards.first_mut() {
-            card.publish.extend(ports);
-        }
+        self.network_cards.last_mut().expect("there is a card now")
+    }
+
+    /// Returns the ports that are published on the VM's own host.
+    pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
+        self.card().publish.iter().filter(|it| it.at.is_none()).map(|it| &it.port)
+    }
+
+    /// Publishes ports. Each replaces those that it collides with.
+    pub fn publish<P: Clone + Into<Publication>>(&mut self, ports: &[P]) {
+        let (ports, card): (Vec<Publication>, _) = (ports.iter().cloned().map(P::into).collect(), self.card_mut());
+        card.publish.retain(|own| !ports.iter().any(|port| port.collides_with(own)));
+        card.publish.extend(ports);
     }
 
     /// Returns true if the VM boots before its node has the complete image, which has this manifest. Only disks can be

@@ -61,6 +61,7 @@ impl State {
     pub(crate) fn forget_definition(&mut self, id: VmId) {
         self.definitions.0.remove(&id);
         self.vm_options.remove(&id);
+        self.network.release(id);
     }
 
     /// Returns what a snapshot has to store in addition to the released forms.

@@ -88,6 +88,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.availability),
         decode: |state, json| from_json(json).map(|value| state.availability = value),
     },
+    Section {
+        name: "network",
+        encode: |state| unless_default(&state.network),
+        decode: |state, json| from_json(json).map(|value| state.network = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

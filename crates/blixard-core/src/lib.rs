@@ -7,6 +7,7 @@
 //! replica, and tests run thousands of cases in seconds.
 
 mod access;
+mod addresses;
 mod apply;
 mod audit;
 mod availability;
@@ -36,6 +37,7 @@ mod log;
 mod login;
 mod membership;
 mod names;
+mod network;
 mod node;
 mod notes;
 mod notification;
@@ -55,6 +57,7 @@ mod vm_options;
 mod zones;
 
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
+pub use addresses::{PrivateNetwork, Subnet};
 pub use apply::DefinitionPlan;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use availability::{
@@ -67,8 +70,9 @@ pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use definition::{
-    Applies, BackupPolicy, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot, Mebibytes,
-    PlacementRules, Retention, Rpo, Schedule, VmDefinition, VolumeDefinition,
+    Allow, Applies, BackupPolicy, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot,
+    Listeners, Mebibytes, Network, Outbound, PlacementRules, Ports, Publication, Retention, Rpo, Schedule,
+    VmDefinition, VolumeDefinition,
 };
 pub use disk::Disk;
 pub use disk_groups::{DiskDuty, DiskGroup, GroupDisk};
@@ -90,6 +94,7 @@ pub use log::{Generation, LogPosition, elections};
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
 pub use names::{NameError, TargetName, VolumeName};
+pub use network::{Grant, ListenedPort, MeshRoutes, Reachability, RoutedGuest, RouterConfig};
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;
 pub use notification::{Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic};

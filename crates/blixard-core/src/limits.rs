@@ -99,6 +99,8 @@ pub const GUEST_ADDRESSES_MAX: usize = 4;
 pub const DISKS_MAX: usize = 1;
 /// Network cards of one VM. No driver attaches more.
 pub const NETWORK_CARDS_MAX: usize = 1;
+/// Rules that let other VMs connect to one VM.
+pub const RULES_MAX: usize = 64;
 /// Published ports of one vm.
 pub const PUBLISH_MAX: usize = 64;
 /// Virtual processors of one vm in the state.

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret,
     EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node,
-    NodeId, Notifications, Outcome, Points, Prefetch, RequestKey, Settings, Starts, Storage, Token, TokenId, Vm, VmId,
-    VmName,
+    NodeId, Notifications, Outcome, Points, Prefetch, PrivateNetwork, RequestKey, Settings, Starts, Storage, Token,
+    TokenId, Vm, VmId, VmName,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -82,6 +82,9 @@ pub struct State {
     /// Leases and protected VMs.
     #[serde(skip)]
     pub availability: Availability,
+    /// Addresses of the private network.
+    #[serde(skip)]
+    pub network: PrivateNetwork,
 }
 
 impl State {

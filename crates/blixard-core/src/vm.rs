@@ -28,13 +28,23 @@ name_type!(
 );
 
 /// Transport protocol of a published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     /// TCP.
     Tcp,
     /// UDP.
     Udp,
+}
+
+impl Protocol {
+    /// Returns its name in lower case.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        }
+    }
 }
 
 /// Port of the guest that is reachable at a port of its host (`--publish 8080:80/tcp`).
@@ -93,11 +103,7 @@ impl fmt::Display for PublishedPort {
             Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
             None => {}
         }
-        let protocol = match self.protocol {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        };
-        write!(f, "{}:{}/{protocol}", self.host_port, self.guest_port)
+        write!(f, "{}:{}/{}", self.host_port, self.guest_port, self.protocol.word())
     }
 }
 
@@ -380,6 +386,16 @@ pub struct Vm {
 }
 
 impl Vm {
+    /// Returns true unless it is certain that no guest of the VM runs, or is being launched.
+    pub(crate) fn may_have_guest(&self) -> bool {
+        self.has_been_started() && !self.is_run_over()
+    }
+
+    /// Returns true if a guest may have written to the VM's present disk.
+    pub(crate) fn has_been_started(&self) -> bool {
+        self.placement.is_some() && self.desired.run > 0
+    }
+
     /// Returns the phase that users see.
     pub fn phase(&self) -> VmPhase {
         match (&self.placement, &self.observed) {

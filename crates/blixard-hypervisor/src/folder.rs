@@ -109,6 +109,9 @@ pub(crate) struct Plan {
     /// Present for a guest that starts paused.
     #[serde(default)]
     pub(crate) lease: Option<LeaseTerms>,
+    /// Folder of the router from which the guard gets the hypervisor's tap.
+    #[serde(default)]
+    pub(crate) router: Option<PathBuf>,
 }
 
 /// State that a guard records while it runs.

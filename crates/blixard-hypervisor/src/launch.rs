@@ -97,14 +97,16 @@ pub struct Volume {
     pub bytes: u64,
 }
 
-/// Network card of a guest, behind a NAT of its own.
+/// Network card of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NetworkCard {
     /// Hardware address.
     pub mac: [u8; 6],
-    /// Ports of this host that are forwarded to the card.
+    /// Ports of this host that the hypervisor forwards to a card without a router.
     pub publish: Vec<PortForward>,
+    /// Folder of the router that gives the card a tap. Without one, the card is behind a NAT of its own.
+    pub router: Option<PathBuf>,
 }
 
 impl Launch {
@@ -243,7 +245,7 @@ impl Volume {
 impl NetworkCard {
     /// Describes a card without published ports.
     pub fn new(mac: [u8; 6]) -> Self {
-        Self { mac, publish: vec![] }
+        Self { mac, publish: vec![], router: None }
     }
 
     fn validate(&self) -> Result<(), SpecError> {

@@ -103,6 +103,8 @@ mod qemu;
 mod qmp;
 mod released;
 mod root;
+#[doc(hidden)]
+pub mod router;
 mod seed;
 mod spec;
 

@@ -4,6 +4,7 @@
 mod cache;
 mod logs;
 mod relay;
+mod router;
 mod shown;
 mod syntax;
 mod text;
@@ -29,6 +30,7 @@ pub use cache::{CacheConfig, CacheMax};
 pub(crate) use logs::Collector;
 pub use logs::LogsConfig;
 pub use relay::{RelayConfig, RelayMode};
+pub use router::RouterSettings;
 #[doc(hidden)]
 pub use syntax::describe_syntax_error;
 use text::{Kind, expand_home, parse};
@@ -161,6 +163,9 @@ pub struct NodeConfig {
     /// Dashboard that the node serves.
     #[serde(default)]
     pub ui: UiConfig,
+    /// Router of the guests.
+    #[serde(default)]
+    pub router: RouterSettings,
     /// Export of traces.
     #[serde(default)]
     pub tracing: TracingConfig,
@@ -242,6 +247,8 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("ui.url", Kind::Text, ""),
     ("ui.certificate", Kind::Text, ""),
     ("ui.key", Kind::Text, ""),
+    ("router.allow", Kind::List, "[]"),
+    ("router.resolvers", Kind::List, "[]"),
     ("tracing.otlp_endpoint", Kind::Text, ""),
     ("tracing.headers_file", Kind::Text, ""),
 ];
@@ -387,6 +394,7 @@ impl NodeConfig {
         self.relay.check()?;
         self.logs.check()?;
         self.ui.check()?;
+        self.router.check()?;
         if raft.heartbeat_ms == 0
             || raft.election_min_ms < 2 * raft.heartbeat_ms
             || raft.election_max_ms <= raft.election_min_ms

@@ -20,6 +20,7 @@ mod lazy;
 mod listener;
 mod login_authority;
 mod logs;
+mod network;
 mod node;
 mod notify;
 #[doc(hidden)]

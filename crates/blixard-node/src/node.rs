@@ -299,6 +299,12 @@ pub fn restore_limits(config: &NodeConfig) {
     }
 }
 
+/// Returns the command that starts a router, or none for a node without real guests.
+fn router_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<OsString>>> {
+    let this = std::env::current_exe().context("find the path of this program, which also runs the router")?;
+    Ok((config.hypervisor == HypervisorKind::Qemu).then(|| vec![this.into(), "router".into()]))
+}
+
 /// Returns the command that starts a guard.
 fn guard_command() -> anyhow::Result<Vec<OsString>> {
     let this = std::env::current_exe().context("find the path of this program, which also runs the guards of vms")?;

@@ -177,6 +177,14 @@ pub struct Metrics {
     pub shared_bytes: Counter,
     /// Requests for a share that does not exist, or no longer.
     pub shares_refused: Counter,
+    /// Routers of guests that this node has started.
+    pub router_starts: Counter,
+    /// Bytes of guests' packets for other nodes.
+    pub guest_sent_bytes: Counter,
+    /// Bytes of guests' packets from other nodes.
+    pub guest_received_bytes: Counter,
+    /// Packets of guests that were dropped between nodes, by reason.
+    pub guest_packets_dropped: Counters<1>,
 }
 
 /// Builder that registers metrics and returns them.
@@ -265,6 +273,15 @@ impl Default for Metrics {
             ),
             agent_rounds: builder.counter("agent_rounds", "Agent reconciliations"),
             agent_failures: builder.counter("agent_failures", "Failed agent reconciliations"),
+            router_starts: builder.counter("router_starts", "Routers of guests that this node has started"),
+            guest_sent_bytes: builder.counter("guest_sent_bytes", "Bytes of guests' packets for other nodes"),
+            guest_received_bytes: builder.counter("guest_received_bytes", "Bytes of guests' packets from other nodes"),
+            guest_packets_dropped: builder.states(
+                "guest_packets_dropped",
+                "Packets of guests that were dropped between nodes, by reason",
+                "reason",
+                &["no_route", "unreachable", "queue_full", "refused", "late", "no_router"],
+            ),
             order_failures: builder.states(
                 "order_failures",
                 "Failed operations of the agent, by operation",

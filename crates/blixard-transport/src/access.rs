@@ -122,7 +122,8 @@ impl AccessList {
                 | Protocol::Blobs
                 | Protocol::Documents
                 | Protocol::Values
-                | Protocol::Replicas,
+                | Protocol::Replicas
+                | Protocol::Guests,
             ) => (!self.is_member(key)).then_some("this key is not a member of the cluster"),
             Some(Protocol::Api) => self.role(key).is_none().then_some("this client key is not known to the cluster"),
             None => Some("unknown protocol"),
@@ -230,6 +231,7 @@ mod tests {
             Protocol::Documents,
             Protocol::Values,
             Protocol::Replicas,
+            Protocol::Guests,
         ];
         for protocol in for_members {
             assert!(allowed(&member, protocol) && !allowed(&client, protocol) && !allowed(&unknown_key, protocol));

@@ -64,7 +64,8 @@ impl ConnectionSlots {
             | Protocol::Blobs
             | Protocol::Documents
             | Protocol::Values
-            | Protocol::Replicas => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
+            | Protocol::Replicas
+            | Protocol::Guests => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
         };
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let of = (protocol, key, all_max < usize::MAX);

@@ -95,6 +95,7 @@ async fn handshake(
 ) -> Result<Connection, ConnectError> {
     let options = match protocol {
         Protocol::Raft => ConnectOptions::new().with_transport_config(quic_settings::for_raft(Side::Client)),
+        Protocol::Guests => ConnectOptions::new().with_transport_config(quic_settings::for_guests()),
         _ if protocol.is_bulk() => ConnectOptions::new().with_transport_config(quic_settings::for_bulk().build()),
         _ => ConnectOptions::new(),
     };

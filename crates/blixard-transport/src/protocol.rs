@@ -30,6 +30,8 @@ pub enum Protocol {
     Published,
     /// Points and snapshots for replicas, between members.
     Replicas,
+    /// Packets of guests, between members.
+    Guests,
 }
 
 impl Protocol {
@@ -48,6 +50,7 @@ impl Protocol {
             Self::SharedDocuments => b"blixard/documents/1",
             Self::Published => b"blixard/images/1",
             Self::Replicas => b"blixard/replicas/1",
+            Self::Guests => b"blixard/net/1",
         }
     }
 
@@ -66,16 +69,26 @@ impl Protocol {
             Self::SharedDocuments => "shared_documents",
             Self::Published => "published",
             Self::Replicas => "replicas",
+            Self::Guests => "guests",
         }
     }
 
-    /// Returns true when the accepting side sends large amounts of data that are not urgent.
+    /// Returns true when one side sends large amounts of data, which must not delay Raft.
     pub(super) fn is_bulk(self) -> bool {
-        matches!(self, Self::Blobs | Self::Share | Self::Published | Self::Replicas)
+        matches!(self, Self::Blobs | Self::Share | Self::Published | Self::Replicas | Self::Guests)
     }
 
     pub(super) fn of_alpn(alpn: &[u8]) -> Option<Self> {
-        let members = [Self::Raft, Self::Peer, Self::Hop, Self::Blobs, Self::Documents, Self::Values, Self::Replicas];
+        let members = [
+            Self::Raft,
+            Self::Peer,
+            Self::Hop,
+            Self::Blobs,
+            Self::Documents,
+            Self::Values,
+            Self::Replicas,
+            Self::Guests,
+        ];
         let mut all =
             members.into_iter().chain([Self::Api, Self::Join, Self::Share, Self::SharedDocuments, Self::Published]);
         all.find(|protocol| protocol.alpn() == alpn)

@@ -57,6 +57,17 @@ pub(super) fn for_bulk() -> QuicTransportConfigBuilder {
     common(IDLE_TIMEOUT, KEEP_ALIVE).initial_rtt(BULK_ROUND_TRIP)
 }
 
+/// Settings of the side that sends the bulk data.
+pub(super) fn for_sending_bulk() -> QuicTransportConfigBuilder {
+    for_bulk().congestion_controller_factory(Arc::new(ByDistance::for_bulk()))
+}
+
+/// Settings of the side that sends packets of guests. Its window exceeds what the streams of one guest can hold, so that
+/// a flood leaves room for the others.
+pub(super) fn for_guests() -> QuicTransportConfig {
+    for_sending_bulk().send_window(32 << 20).build()
+}
+
 /// Settings of one side of a connection for Raft.
 ///
 /// Prompt acknowledgements would save wake-ups, but no connection may set `ack_frequency_config`. With it, noq-proto (1.4

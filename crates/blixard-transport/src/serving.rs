@@ -15,7 +15,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::congestion::ByDistance;
 use super::connection_slots::{BUSY, ConnectionSlots};
 use super::connections::Connections;
 use super::quic_settings::{self, CLIENT_RECEIVE_BYTES_MAX, RECEIVE_BYTES_MAX, STREAMS_MAX};
@@ -95,7 +94,8 @@ fn raise_limits(connection: &Connection, protocol: Protocol) {
         | Protocol::Blobs
         | Protocol::Documents
         | Protocol::Values
-        | Protocol::Replicas => RECEIVE_BYTES_MAX,
+        | Protocol::Replicas
+        | Protocol::Guests => RECEIVE_BYTES_MAX,
     };
     connection.set_receive_window(VarInt::from_u32(receive_bytes_max));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));
@@ -120,7 +120,7 @@ impl Acceptor {
         let alpn = |protocol: &Protocol| protocol.alpn().to_vec();
         endpoint.set_alpns(handlers.keys().map(alpn).collect());
         let bulk_alpns = handlers.keys().filter(|protocol| protocol.is_bulk()).map(alpn).collect();
-        let bulk = quic_settings::for_bulk().congestion_controller_factory(Arc::new(ByDistance::for_bulk()));
+        let bulk = quic_settings::for_sending_bulk();
         let bulk = endpoint.create_server_config_builder(bulk_alpns).set_transport_config(bulk.build()).build();
         let raft = endpoint.create_server_config_builder(vec![alpn(&Protocol::Raft)]);
         let raft = Arc::new(raft.set_transport_config(quic_settings::for_raft(Side::Server)).build());

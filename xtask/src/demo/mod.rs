@@ -1,16 +1,17 @@
 //! `cargo xtask demo`: shows the features of Blixard in a minute or two, and checks each of them.
 //!
-//! Three nodes on this machine form a cluster, an image is replicated, a vm boots, commands run in guests, a snapshot
-//! brings back an erased disk, a vm survives its host,
+//! Three nodes on this machine form a cluster, an image is replicated, a vm boots, commands run in guests, guests talk by name,
+//! a snapshot brings back an erased disk, a vm survives its host,
 //! and nodes are killed. A fourth node joins and boots a vm from an image that is still
 //! being fetched. Then three nodes fetch that image at once. At the end the cluster is shut down and its files are
 //! removed. Each step is printed after its check. The first failure ends the demo and prints the ends of all logs.
-//! `steps`, `snapshots`, `failover` and `replication` contain the steps, `progress` prints them, and [`crate::cluster`] runs the
+//! `steps`, `network`, `snapshots`, `failover` and `replication` contain the steps, `progress` prints them, and [`crate::cluster`] runs the
 //! nodes and cleans up.
 
 mod dashboard;
 mod failover;
 mod guest_vm;
+mod network;
 mod progress;
 mod replication;
 mod snapshots;
@@ -39,6 +40,7 @@ pub fn run(keep: bool) -> Result<()> {
             return Ok(Some(vm));
         }
         steps::use_guests(&mut cluster, &mut progress, &vm)?;
+        network::run(&mut cluster, &mut progress, &vm)?;
         snapshots::run(&mut cluster, &mut progress)?;
         failover::run(&mut cluster, &mut progress, vm.node)?;
         steps::crashes(&mut cluster, &mut progress, &vm)?;

@@ -10,7 +10,7 @@ use std::process::Command;
 /// Maintainer of the package.
 const MAINTAINER: &str = "The Blixard developers <packages@blixard.invalid>";
 /// Packages that vms need. The rest of Blixard is a single program.
-const DEPENDS: &str = "qemu-system-x86, qemu-utils";
+const DEPENDS: &str = "iproute2, nftables, qemu-system-x86, qemu-utils";
 /// Architecture of every package: Blixard runs only on x86-64.
 const ARCHITECTURE: &str = "amd64";
 const DESCRIPTION: &str = "virtual machines on a cluster of Linux hosts anywhere

@@ -81,7 +81,7 @@ other vm exec debian -- true
 step "status and list show what the guest agent reports"
 has_finished() { blixard vm status debian | grep '^cloud-init  *finished, first error: .*runcmd'; }
 eventually has_finished
-blixard vm list | grep ' 10.0.2.15 '
+blixard vm list | grep ' 10\.[0-9]*\.0\.2[ ,]'
 
 step "memory grows at once, and with KVM the processors too"
 memory_kib() { blixard vm exec --timeout 10m "$1" -- awk '/MemTotal/ { print $2 }' /proc/meminfo; }

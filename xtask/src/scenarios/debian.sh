@@ -1,6 +1,6 @@
 # The first commands of the README, and the traits of other publishers' images.
 start_node
-has_address() { blixard vm list | grep "^$1 .* 10.0.2.15 "; }
+has_address() { blixard vm list | grep "^$1 .* $(blixard vm status "$1" | sed -n 's/^network *\([0-9.]*\),.*/\1/p')[ ,]"; }
 in_guest() { blixard vm exec --timeout 10m "$1" -- sh -euc "$2"; }
 
 step "run downloads Debian and ends in a shell, in which apt works at once, and all the time while the agent is installed"

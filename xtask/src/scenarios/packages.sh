@@ -25,7 +25,7 @@ blixard vm delete grub
 
 step "iPXE gets an address"
 boot_cd ipxe ipxe/ipxe.iso
-eventually prints ipxe 'net0: 10.0.2.15/'
+eventually prints ipxe '/255.255.0.0 gw 10.'
 blixard vm delete ipxe
 
 step "Memtest86+ tests the memory"

@@ -3,6 +3,7 @@
 export SSL_CERT_FILE="$PWD/authority.pem"
 
 # Guests ask this host's name server, and reach its loopback interface as 10.0.2.2.
+export BLIXARD_ROUTER_ALLOW=127.0.0.1:80
 echo 'nameserver 127.0.0.1' >resolv.conf
 mount --bind resolv.conf /etc/resolv.conf
 dnsmasq --conf-file=/dev/null --pid-file= --no-resolv --no-hosts --local=/#/ \

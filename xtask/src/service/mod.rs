@@ -17,7 +17,7 @@ pub const RELEASE: &str = "bookworm";
 /// Version and commit of the release whose package is upgraded.
 const LAST_RELEASE: (&str, &str) = upgrade::RELEASES[upgrade::RELEASES.len() - 1];
 /// Dependencies of the package. The guest cannot download them.
-const DEPENDENCIES: &[&str] = &["qemu-system-x86", "qemu-utils"];
+const DEPENDENCIES: &[&str] = &["iproute2", "nftables", "qemu-system-x86", "qemu-utils"];
 const INSTALL: &str = include_str!("install.sh");
 const CHECK: &str = include_str!("check.sh");
 /// Last line of a check that has passed.

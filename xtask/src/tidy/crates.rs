@@ -17,6 +17,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-blobs", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-api", &["blixard-core", "blixard-runtime", "blixard-transport"]),
     ("blixard-repository", &["blixard-core", "blixard-hypervisor", "blixard-runtime"]),
+    ("blixard-router", &["blixard-core", "blixard-hypervisor"]),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     ("blixard-simulator", &["blixard-core", "blixard-runtime", "blixard-consensus"]),
     (
@@ -30,6 +31,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-blobs",
             "blixard-api",
             "blixard-repository",
+            "blixard-router",
             "blixard-ui",
         ],
     ),
@@ -41,12 +43,13 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-api",
             "blixard-node",
             "blixard-repository",
+            "blixard-router",
             "blixard-ui",
             "blixard-lab",
         ],
     ),
     // Tests that need the decoders of several crates.
-    ("fuzz", &["blixard-core", "blixard-hypervisor", "blixard-node"]),
+    ("fuzz", &["blixard-core", "blixard-hypervisor", "blixard-node", "blixard-router"]),
     // Simulated networks for tests and benchmarks.
     ("blixard-lab", &[]),
     ("xtask", &["blixard-lab"]),

@@ -57,8 +57,13 @@ const EFFECTS: &[Effect] = &[
     Effect {
         rule: "streams",
         matches: |path| path.contains(&["io", "stdout"]) || path.contains(&["io", "stderr"]),
-        // The guard and the KVM probe are separate processes, which report to their parent through a pipe.
-        allowed_folders: &["crates/blixard/src/cli/", "crates/blixard/src/cli.rs", HYPERVISOR],
+        // The guard, the router and the KVM probe are separate processes, which report to their parent through a pipe.
+        allowed_folders: &[
+            "crates/blixard/src/cli/",
+            "crates/blixard/src/cli.rs",
+            HYPERVISOR,
+            "crates/blixard-router/src/server.rs",
+        ],
         advice: "only cli/ writes to the terminal: log the text, or return it to the caller",
     },
     Effect {
@@ -68,11 +73,12 @@ const EFFECTS: &[Effect] = &[
         allowed_folders: &[
             HYPERVISOR,
             "crates/blixard-lab/src/",
+            "crates/blixard-router/src/",
             "crates/blixard-node/src/logs/journal.rs",
             "crates/blixard/src/cli/vm/ssh.rs",
             "crates/blixard/src/cli/ui.rs",
         ],
-        advice: "only the hypervisor crate starts other programs, a node journalctl, and the command line ssh and a browser",
+        advice: "only hypervisor and router start other programs, a node journalctl, and the command line ssh and a browser",
     },
 ];
 

@@ -46,6 +46,9 @@ pub struct VmOptionsView {
     /// Its protection; `null` without `ha`.
     #[serde(default)]
     pub protection: Option<super::ProtectionView>,
+    /// Its place in the private network; `null` in the user-mode network.
+    #[serde(default)]
+    pub network: Option<super::PrivateCardView>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

@@ -4,7 +4,7 @@ use crate::definition::{Record, check};
 use crate::limits::{self, VMS_MAX, check_limit};
 use crate::{
     Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, DiskId, FeatureLevel, GuestSize, Image,
-    ImageId, Mebibytes, Outcome, Rejection, Resize, Revision, State, UnixMs, Vm, VmDefinition, VmId,
+    ImageId, Mebibytes, Network, Outcome, Rejection, Resize, Revision, State, UnixMs, Vm, VmDefinition, VmId,
 };
 
 /// Result that a [`DefineVm`] would have.
@@ -28,18 +28,6 @@ impl DefinitionPlan {
     /// Returns the changes of an existing VM. A new VM has none.
     pub fn differences(&self) -> &[Difference] {
         &self.differences
-    }
-}
-
-impl Vm {
-    /// Returns true unless it is certain that no guest of the VM runs, or is being launched.
-    fn may_have_guest(&self) -> bool {
-        self.has_been_started() && !self.is_run_over()
-    }
-
-    /// Returns true if a guest may have written to the VM's present disk.
-    pub(super) fn has_been_started(&self) -> bool {
-        self.placement.is_some() && self.desired.run > 0
     }
 }
 
@@ -105,6 +93,7 @@ impl State {
     pub(super) fn replace_vm(&mut self, record: Record) -> Outcome {
         let (id, run) = (record.vm.id, record.vm.desired.run);
         self.store(record);
+        self.assign_address(id);
         self.assign_volumes(id);
         Ok(Answer::Vm { id, run })
     }
@@ -128,6 +117,7 @@ impl State {
         }
         check_limit(self.vms.len(), VMS_MAX, "vms")?;
         self.check_volumes(id, None, &definition)?;
+        self.check_card(id, definition.card())?;
         Ok(Record::new(id, definition, image, files, UnixMs(0)))
     }
 
@@ -141,6 +131,7 @@ impl State {
         check::definition(&definition, &files, self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?)?;
         self.check_policy(&definition)?;
         self.check_volumes(before.id, before.placement.map(|placement| placement.node), &definition)?;
+        self.check_card(before.id, definition.card())?;
         let mut record = Record::replacing(before, definition, files);
 
         let (to, reserved) = (record.definition.size(), before.reserved_size());
@@ -205,6 +196,13 @@ impl State {
             Applies::Never => {
                 return Err(Rejection::Impossible(format!(
                     "`{property}` of VM {} cannot change from {from} to {to}: that needs a new VM with a new disk",
+                    vm.name
+                )));
+            }
+            // Ports and rules would otherwise describe a network that the guest is not in.
+            Applies::NextStart if property == "network_cards.network" && vm.may_have_guest() => {
+                return Err(Rejection::Impossible(format!(
+                    "the network of VM {0} cannot change while it runs: first `blixard vm stop {0}`",
                     vm.name
                 )));
             }
@@ -278,6 +276,12 @@ impl State {
             (Some(_), _) => {}
         }
         normalize(&mut definition, is_cd);
+        if let Some(card) = definition.network_cards.last_mut().filter(|card| card.network.is_none()) {
+            card.network = match before {
+                Some(vm) => self.definition(vm).card().network,
+                None => (self.level >= FeatureLevel::THIRD).then_some(Network::Private),
+            };
+        }
 
         let known = || command.files.iter().chain(before.map_or(&[][..], Vm::config_files));
         let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {

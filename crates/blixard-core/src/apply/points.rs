@@ -243,11 +243,12 @@ impl State {
             RestoreSource::Snapshot(of, point) => Some(self.node_of_original(*of, Some(*point), plan.vm())?),
         };
 
-        let id = command.id;
+        let (id, network) = (command.id, self.network.clone());
         self.define_vm(command, at)?;
         if let Some(Err(rejection)) = node.map(|node| self.place_vm(id, node, 1)) {
             self.vms.remove(&id);
             self.forget_details(id);
+            self.network = network;
             return Err(rejection);
         }
         self.disks.insert(DiskId::of_vm(id), Disk { vm: id, holders: BTreeSet::new(), is_made: true });

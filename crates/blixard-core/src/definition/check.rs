@@ -1,12 +1,12 @@
 //! Checks a definition against its limits. The texts must stay as they were released, because the state stores them.
 
-use super::{FirstBoot, VmDefinition};
+use super::{CardDefinition, FirstBoot, Publication, VmDefinition};
 use crate::limits::{
     CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
-    NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, VOLUMES_PER_VM_MAX,
-    WORD_CHARS_MAX, at_most, invalid, labels, text, word,
+    NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX,
+    VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid, labels, text, word,
 };
-use crate::{ConfigFile, Image, ImageKind, PublishedPort};
+use crate::{ConfigFile, Image, ImageKind};
 
 /// Checks a complete definition, with the content of its files and its image.
 pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image: &Image) -> Checked {
@@ -30,7 +30,7 @@ pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image:
     if definition.network_cards.is_empty() {
         return invalid("a VM needs a network card: leave out `network_cards` for the default one".into());
     }
-    publish(&definition.ports().copied().collect::<Vec<_>>())?;
+    card(definition.card())?;
 
     config_files(files)?;
     first_boot(&definition.first_boot, files)?;
@@ -56,10 +56,22 @@ pub(crate) fn description(text: &str) -> Checked {
     if text.is_empty() { Ok(()) } else { word("the description", text, DESCRIPTION_CHARS_MAX) }
 }
 
-fn publish(ports: &[PublishedPort]) -> Checked {
+fn card(card: &CardDefinition) -> Checked {
+    publish(&card.publish)?;
+    at_most("rules", card.allow.len(), RULES_MAX)?;
+    if !card.allow.is_empty() && !card.isolate {
+        return invalid("rules have no effect on a VM that all others reach: add --isolate, or remove them".into());
+    }
+    if card.needs_router() && !card.is_private() {
+        return invalid("rules, and ports on other nodes, need the private network: add --net private".into());
+    }
+    Ok(())
+}
+
+fn publish(ports: &[Publication]) -> Checked {
     at_most("published ports", ports.len(), PUBLISH_MAX)?;
     for (index, port) in ports.iter().enumerate() {
-        if port.host_port == 0 || port.guest_port == 0 {
+        if port.port.host_port == 0 || port.port.guest_port == 0 {
             return invalid(format!("{port} is not a published port: ports are 1 to 65535"));
         }
         if let Some(other) = ports.iter().take(index).find(|other| other.collides_with(port)) {

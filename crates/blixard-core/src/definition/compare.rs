@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::text::Text;
-use super::{CardDefinition, DiskDefinition, FirstBoot, PlacementRules, VmDefinition};
+use super::{CardDefinition, DiskDefinition, FirstBoot, Network, PlacementRules, VmDefinition};
 use crate::BlobHash;
 
 /// Time at which a change of a property takes effect.
@@ -137,7 +137,8 @@ impl VmDefinition {
             max_loss: _,
         } = self;
         let disks = disks.iter().map(|DiskDefinition { size }| size);
-        let cards = network_cards.iter().map(|CardDefinition { publish }| match sorted(publish) {
+        let CardDefinition { network, publish: _, isolate, allow, outbound } = self.card();
+        let cards = network_cards.iter().map(|card| match sorted(&card.publish) {
             ports if ports.is_empty() => "no ports".to_owned(),
             ports => ports.join(" "),
         });
@@ -151,6 +152,10 @@ impl VmDefinition {
             Property::new("memory", NextStart, [memory]),
             Property::new("disks", Now, disks),
             Property::new("network_cards", Now, cards),
+            Property::new("network_cards.network", NextStart, [network.unwrap_or(Network::User)]),
+            Property::new("network_cards.isolate", Now, [isolate]),
+            Property::new("network_cards.allow", Now, sorted(allow)),
+            Property::new("network_cards.outbound", Now, [outbound]),
             Property::new("firmware", NextStart, firmware),
             Property::new("cdrom", Never, [cdrom]),
             Property::new("screen", NextStart, [screen]),

@@ -83,12 +83,12 @@ impl VmChange {
         }
 
         limits::at_most("published ports", self.publish.len().max(self.unpublish.len()), PUBLISH_MAX)?;
-        if let Some(port) = self.unpublish.iter().find(|port| definition.ports().all(|own| own.host_port != **port)) {
+        if let Some(port) =
+            self.unpublish.iter().find(|port| definition.card().publish.iter().all(|own| own.port.host_port != **port))
+        {
             return limits::invalid(format!("vm {} does not publish port {port} of its host", definition.name));
         }
-        for card in &mut definition.network_cards {
-            card.publish.retain(|own| !self.unpublish.contains(&own.host_port));
-        }
+        definition.card_mut().publish.retain(|own| !self.unpublish.contains(&own.port.host_port));
         definition.publish(&self.publish);
 
         definition.vcpus = self.vcpus.unwrap_or(definition.vcpus);

@@ -8,10 +8,9 @@ use std::marker::PhantomData;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{ConfigSource, Firmware, PublishedPort, RestartPolicy, Strategy};
+use crate::{ConfigSource, Firmware, RestartPolicy, Strategy};
 
 pub(super) const RESTART_PATTERN: &str = "^(always|never|on-failure(:[0-9]+)?)$";
-pub(super) const PORT_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?$";
 pub(super) const FILE_PATTERN: &str = "^/[^=]+=doc:[^/]+/.+$";
 /// Characters of a wrong value that an error repeats.
 const QUOTED_CHARS_MAX: usize = 80;
@@ -31,7 +30,7 @@ pub(super) fn shortened(text: &str) -> String {
 }
 
 /// Returns the one of `values` that has this text.
-fn one_of<T: Text>(values: [T; 2], text: &str) -> Result<T, String> {
+pub(super) fn one_of<T: Text>(values: impl IntoIterator<Item = T>, text: &str) -> Result<T, String> {
     let found = values.into_iter().find(|value| value.text().eq_ignore_ascii_case(text));
     found.ok_or_else(|| format!("{:?} is not {}", shortened(text), T::EXPECTED))
 }
@@ -69,18 +68,6 @@ impl Text for RestartPolicy {
 
     fn parse(text: &str) -> Result<Self, String> {
         text.parse().map_err(|error| format!("{:?} is not a restart policy: {error}", shortened(text)))
-    }
-
-    fn text(&self) -> String {
-        self.to_string()
-    }
-}
-
-impl Text for PublishedPort {
-    const EXPECTED: &str = "ports such as \"8080:80/tcp\"";
-
-    fn parse(text: &str) -> Result<Self, String> {
-        Self::with_any_ports(&text.to_ascii_lowercase()).ok_or_else(|| Self::refusal(&shortened(text)))
     }
 
     fn text(&self) -> String {

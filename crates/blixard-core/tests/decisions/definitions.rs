@@ -15,7 +15,7 @@ pub(crate) const FULL: &str = r##"{"name": "shop", "image": "image-0", "descript
     "first_boot": {"user_data": "#!/bin/sh", "ssh_keys": ["k"], "files": ["/a=doc:b/c"], "login": false},
     "placement": {"node": 1, "require": {"c": "d"}, "anti_affinity": "db", "strategy": "pack"}}"##;
 
-fn apply(state: &mut State, change: Change) -> Outcome {
+pub(crate) fn apply(state: &mut State, change: Change) -> Outcome {
     let outcome = state.apply(&if change.least_role().is_some() { by_user(5, change) } else { by_node(1, change) });
     assert_eq!(state.check(), Ok(()));
     assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&*state));
@@ -25,13 +25,13 @@ fn apply(state: &mut State, change: Change) -> Outcome {
 /// Returns the definition of `web`, with other values in some fields.
 fn web(fields: Value) -> VmDefinition {
     let mut all = json!({ "name": "web", "image": "image-0", "memory": "1G", "disks": [{ "size": "2G" }],
-                          "network_cards": [{ "publish": ["80:80", "443:443"] }] });
+                          "network_cards": [{ "network": "private", "publish": ["80:80", "443:443"] }] });
     all.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
     serde_json::from_value(all).unwrap()
 }
 
 /// Returns a cluster of two nodes, in which `web` runs on node 1.
-fn running() -> State {
+pub(crate) fn running() -> State {
     let mut state = State::default();
     upgraded_prelude(2).iter().for_each(|command| drop(state.apply(command).unwrap()));
     for level in [FeatureLevel::SECOND, FeatureLevel::THIRD] {

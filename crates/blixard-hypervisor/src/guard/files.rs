@@ -6,12 +6,15 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixListener;
+use std::path::Path;
 
+use blixard_core::VmId;
 use nix::fcntl::OFlag;
 use rustix::io::fcntl_dupfd_cloexec;
 
 use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, Plan};
 use crate::process::Rights;
+use crate::router::{self, GuestRequest, NAMESPACE_FD, TAP_FD};
 
 /// Opens the files and then the sockets of a plan, and adds `last`. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
 /// next number.
@@ -23,6 +26,15 @@ pub(super) fn open(plan: &Plan, rights: &Rights, last: impl AsFd) -> Result<Vec<
     let last =
         (FIRST_FILE_FD..).skip(plan.files.len() + plan.sockets.len()).take(1).map(|number| numbered(&last, number));
     files.chain(sockets).chain(last).collect()
+}
+
+/// Gets the tap of a VM from a router. The guard keeps the router's network namespace open until it ends.
+pub(super) fn tap(router: &Path, vm: Option<VmId>) -> Result<OwnedFd, String> {
+    let request = GuestRequest::Tap(vm.ok_or("a router needs the id of a cluster's VM")?);
+    let [tap, namespace] =
+        router::request(router, &request).map_err(|error| format!("get a tap from the router: {error}"))?;
+    std::mem::forget(numbered(namespace, NAMESPACE_FD)?);
+    numbered(tap, TAP_FD)
 }
 
 fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedFd, String> {

@@ -19,9 +19,10 @@ pub(super) fn hypervisor(
 ) -> Result<(LeaseThread, Child), String> {
     let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((PauseMonitor::new(ours)?, theirs)));
     let (pause_monitor, theirs) = pair.map_err(|error| format!("prepare the third monitor: {error}"))?;
-    let files = files::open(plan, &isolation.rights, theirs)?;
+    let mut files = files::open(plan, &isolation.rights, theirs)?;
     // The working directory is the VM's folder.
     let vm = std::env::current_dir().ok().and_then(|folder| folder.file_name()?.to_str()?.parse().ok());
+    files.extend(plan.router.as_deref().map(|router| files::tap(router, vm)).transpose()?);
     let run = Run { vm, epoch: plan.epoch, terms: plan.lease.clone(), monitor: pause_monitor };
 
     let (program, argv, rights) = (plan.program.clone(), plan.argv.clone(), isolation.rights.clone());

@@ -10,6 +10,7 @@ use crate::launch::Launch;
 use crate::observed::Accelerator;
 use crate::qmp::Settling;
 use crate::qmp::block::BlockNode;
+use crate::router::TAP_FD;
 use crate::spec::PortForward;
 
 /// Name of the channel to the guest agent.
@@ -143,9 +144,14 @@ impl Builder<'_> {
                 self.virtio("blk", ",drive=seed0");
             }
             Device::NetworkCard { index, mac } => {
-                let ports = launch.network_cards.get(index).into_iter().flat_map(|card| &card.publish);
-                let rules: String = ports.map(|port| format!(",hostfwd={}", forward_rule(port))).collect();
-                self.option("netdev", format!("user,id=net{index}{rules}"));
+                let card = launch.network_cards.get(index);
+                if card.is_some_and(|card| card.router.is_some()) {
+                    self.option("netdev", format!("tap,id=net{index},fd={TAP_FD}"));
+                } else {
+                    let ports = card.into_iter().flat_map(|card| &card.publish);
+                    let rules: String = ports.map(|port| format!(",hostfwd={}", forward_rule(port))).collect();
+                    self.option("netdev", format!("user,id=net{index}{rules}"));
+                }
 
                 let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
                 // Guests never boot over the network, and the boot ROM of the card would only slow the firmware down.

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::observed::VmState;
 use crate::permit::LeaseTerms;
 use crate::qmp::Session;
 use crate::qmp::commands::{AddClient, BlockResize, Getfd, QueryChardev, QueryStatus, QueryVncServers};
+use crate::router::{self, GuestRequest};
 use crate::spec::{PortForward, Protocol};
 
 /// Time limit of a session with the monitor. It takes milliseconds, but other sessions may be ahead of it.
@@ -33,6 +35,10 @@ const TUNNEL_TRIES: usize = 8;
 
 fn has_pause_monitor(folder: &Folder) -> io::Result<bool> {
     Ok(folder.plan().map_err(io::Error::other)?.is_some_and(|plan| plan.has_pause_monitor))
+}
+
+fn router_of(folder: &Folder) -> io::Result<Option<PathBuf>> {
+    Ok(folder.plan().map_err(io::Error::other)?.and_then(|plan| plan.router))
 }
 
 impl QemuDriver {
@@ -55,7 +61,14 @@ impl QemuDriver {
     }
 
     pub(super) fn open_tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
-        let mut monitor = monitor(&self.running(vm)?)?;
+        let folder = self.running(vm)?;
+        if let (TunnelEnd::Port(port), Some(router)) = (end, router_of(&folder)?) {
+            let request = GuestRequest::Connect(vm.parse().map_err(io::Error::other)?, port);
+            let [socket] = router::request(&router, &request)?;
+            return Ok(socket);
+        }
+
+        let mut monitor = monitor(&folder)?;
         match end {
             TunnelEnd::Port(port) => Ok(connect_to_port(&mut monitor, port)?.into()),
             TunnelEnd::Screen => {
@@ -91,6 +104,8 @@ impl QemuDriver {
         let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {
             of.iter().filter(|port| !from.contains(port)).copied().collect()
         };
+        // The router listens for the ports of its guests.
+        let publish = if router_of(&folder)?.is_some() { &[] } else { publish };
         let published = &launch.network_cards[0].publish;
         let (removed, added) = (missing(published, publish), missing(publish, published));
         let larger = disk_bytes.filter(|_| disk_bytes > launch.disks.first().and_then(|disk| disk.bytes));

@@ -74,6 +74,7 @@ impl QemuDriver {
             has_machine_record: true,
             has_pause_monitor: true,
             lease: launch.lease.clone(),
+            router: launch.network_cards.iter().find_map(|card| card.router.clone()),
         };
         folder.write_plan(&plan).map_err(context("write plan.json"))
     }

@@ -147,7 +147,12 @@ impl Agent {
                 launch.lease = state.availability.protections.get(&vm).map(|it| agent.inner.permit.terms(it.number));
                 Some(launch)
             });
-            let launch = launch.context("the vm no longer exists")?;
+            let mut launch = launch.context("the vm no longer exists")?;
+            if let (Some(router), Some(card)) =
+                (agent.inner.network.prepare(vm).await?, launch.network_cards.last_mut())
+            {
+                (card.router, card.publish) = (Some(router), Vec::new());
+            }
 
             tracing::info!(%vm, name = %definition.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());

@@ -134,7 +134,8 @@ impl Agent {
         });
         let (publish, disk_bytes) = devices.ok_or(GuestError::NotRunning)?;
         self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await?;
-        self.plug_volumes(vm).await
+        self.plug_volumes(vm).await?;
+        Ok(self.inner.network.adjust(vm).await.map_err(std::io::Error::other)?)
     }
 
     /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.

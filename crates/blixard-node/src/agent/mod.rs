@@ -39,6 +39,7 @@ use blixard_hypervisor::{ConsoleError, Driver, LogChunk, LogError, LogPosition, 
 use tokio::sync::Notify;
 
 use crate::lazy::LazyDisks;
+use crate::network::GuestNetwork;
 use crate::transfers::{TransferStatus, Transfers};
 use blixard_blobs::{Holder, Images};
 use blixard_consensus::Raft;
@@ -70,6 +71,7 @@ struct Inner {
     disks: LazyDisks,
     driver: Arc<dyn Driver>,
     permit: PermitFile,
+    network: GuestNetwork,
     metrics: Arc<Metrics>,
     wake: Notify,
     /// Start of a clock that does not depend on the wall clock.
@@ -142,6 +144,7 @@ pub(crate) struct AgentServices {
     pub(crate) driver: Arc<dyn Driver>,
     /// File with the lease under which protected guests run.
     pub(crate) permit: PermitFile,
+    pub(crate) network: GuestNetwork,
 }
 
 /// Facts about a vm that only this node knows.
@@ -155,7 +158,7 @@ pub(crate) struct LiveVm {
 
 impl Agent {
     pub(crate) fn new(me: NodeId, raft: Raft, agent_services: AgentServices, metrics: Arc<Metrics>) -> Self {
-        let AgentServices { images, transfers, disks, driver, permit } = agent_services;
+        let AgentServices { images, transfers, disks, driver, permit, network } = agent_services;
         let inner = Inner {
             me,
             raft,
@@ -164,6 +167,7 @@ impl Agent {
             disks,
             driver,
             permit,
+            network,
             metrics,
             wake: Notify::new(),
             begun: Instant::now(),
@@ -394,7 +398,18 @@ pub(crate) mod tests {
         let disks = LazyDisks::open(&node.dir.join("lazy"), images.clone(), Duration::ZERO, Arc::default()).unwrap();
         let driver = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
         let permit = PermitFile::of(&node.dir).unwrap();
-        Agent::new(testing::NODE, raft, AgentServices { images, transfers, disks, driver, permit }, Arc::default())
+        let network = GuestNetwork::new(crate::network::NetworkServices {
+            me: testing::NODE,
+            raft: raft.clone(),
+            transport: node.transport.clone(),
+            metrics: Arc::default(),
+            settings: Default::default(),
+            command: None,
+            folder: node.dir.join("router"),
+            vms: node.dir.join("vms"),
+        });
+        let services = AgentServices { images, transfers, disks, driver, permit, network: network.unwrap() };
+        Agent::new(testing::NODE, raft, services, Arc::default())
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ mod group;
 mod host;
 mod net;
 mod protection;
+mod router;
 
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ pub(crate) use host::Host;
 pub use host::check_host;
 pub(crate) use net::{Net, Peer};
 pub(crate) use protection::Protection;
+pub(crate) use router::Router;
 
 /// All collected facts about a node.
 #[derive(Debug, Clone)]
@@ -27,6 +29,7 @@ pub(crate) struct Facts {
     pub(crate) host: Host,
     pub(crate) disks: Disks,
     pub(crate) protection: Protection,
+    pub(crate) router: Router,
     /// VMs of this node whose guests may still trust a login secret that was replaced.
     pub(crate) earlier_logins: Vec<VmName>,
     pub(crate) net: Net,
@@ -41,6 +44,7 @@ pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = facts.host.findings();
     findings.extend(facts.disks.findings());
     findings.extend(facts.protection.findings());
+    findings.extend(facts.router.findings());
     findings.extend(facts.earlier_logins.iter().map(|name| {
         Finding::warning(
             "logins",

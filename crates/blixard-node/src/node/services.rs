@@ -22,7 +22,7 @@ use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access, keep_contact,
     keep_document_peers,
 };
-use super::{VMS_DIR, driver, host_checks};
+use super::{VMS_DIR, driver, host_checks, router_command};
 use crate::agent::{Agent, AgentServices};
 use crate::api::join;
 use crate::api::server::{ApiServices, Server};
@@ -34,6 +34,7 @@ use crate::history::{History, Measured};
 use crate::http;
 use crate::lazy::LazyDisks;
 use crate::logs::Logs;
+use crate::network::{GuestNetwork, NetworkServices};
 use crate::notify::{Notifier, watch_disk};
 use crate::points::{PointServices, PointWorker};
 use crate::replicas::{ReplicaServices, Replicas};
@@ -44,6 +45,8 @@ use blixard_transport::Protocol;
 
 /// Folder for the disks that are served to hypervisors while their images are transferred.
 const LAZY_DIR: &str = "lazy";
+/// Folder with the sockets of the guests' router.
+const ROUTER_DIR: &str = "router";
 /// Folder for the figures of the last two days.
 const HISTORY_DIR: &str = "history";
 /// File with the certificate of the dashboard and its key.
@@ -68,6 +71,7 @@ pub(super) struct Services {
     points: PointWorker,
     replicas: Replicas,
     pub(super) availability: Availability,
+    network: GuestNetwork,
     catalogs: Catalogs,
     history: History,
     pub(super) logs: Logs,
@@ -93,7 +97,18 @@ impl Services {
         let read_timeout = Duration::from_secs(config.lazy.patience_s.into());
         let disks = LazyDisks::open(&data.join(LAZY_DIR), images.clone(), read_timeout, metrics.clone())?;
         let permit = PermitFile::of(data.path()).context("name the file for this node's lease")?;
+        let network = GuestNetwork::new(NetworkServices {
+            me: config.id,
+            raft: raft.clone(),
+            transport: transport.clone(),
+            metrics: metrics.clone(),
+            settings: config.router.clone(),
+            command: router_command(&config)?,
+            folder: data.join(ROUTER_DIR),
+            vms: data.join(VMS_DIR),
+        })?;
         let agent_services = AgentServices {
+            network: network.clone(),
             images: images.clone(),
             transfers: transfers.clone(),
             disks,
@@ -155,6 +170,7 @@ impl Services {
             points: points.clone(),
             replicas: replicas.clone(),
             availability: availability.clone(),
+            network: network.clone(),
             contact: signals.contact.subscribe(),
             liveness: signals.liveness.clone(),
             metrics,
@@ -177,6 +193,7 @@ impl Services {
             points,
             replicas,
             availability,
+            network,
             catalogs,
             history,
             logs,
@@ -238,6 +255,7 @@ impl Services {
         tasks.keep("leader", self, |s| leader::run(s.core.raft, s.core.metrics));
         tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
         tasks.keep("connections", self, |s| keep_connections(s.config.id, s.core.raft, s.core.transport));
+        tasks.keep("network", self, |s| s.network.run());
         tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
         tasks.keep("points", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.points.run()));
@@ -265,6 +283,7 @@ impl Services {
             (Protocol::Join, join::handler(raft.clone(), transport.clone(), metrics.clone())),
             (Protocol::Share, self.shares.handler()),
             (Protocol::Replicas, self.replicas.handler()),
+            (Protocol::Guests, self.network.handler()),
         ];
         handlers.extend(documents.handlers());
         if self.config.shares_images() {

@@ -138,6 +138,9 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("POST", "/v1/vms/{name}/failover", Operator),
     ("POST", "/v1/volumes/{volume}/failover", Operator),
     ("GET", "/v1/cluster/what-if", Viewer),
+    ("GET", "/v1/vms/{name}/reach", Viewer),
+    ("GET", "/v1/net/router", Viewer),
+    ("POST", "/v1/net/restart", Admin),
 ];
 
 /// Connects to a node, and retries until the node knows the key.

@@ -243,6 +243,13 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Write manual pages. Packages already contain them.
     #[command(hide = true)]
     Man(shell::ManArgs),
+    /// Route the traffic of this host's guests. Nodes start routers themselves.
+    #[command(hide = true, disable_help_flag = true)]
+    Router {
+        /// Arguments, passed on unchanged.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Run one hypervisor process and supervise it. Nodes start guards themselves.
     #[command(hide = true, disable_help_flag = true)]
     Guard {
@@ -267,7 +274,12 @@ impl Verb {
         match self {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
-            Self::Completions(_) | Self::Man(_) | Self::Guard { .. } | Self::Version | Self::Names { .. } => true,
+            Self::Completions(_)
+            | Self::Man(_)
+            | Self::Guard { .. }
+            | Self::Router { .. }
+            | Self::Version
+            | Self::Names { .. } => true,
             Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top | Self::Ui(_) => false,
             Self::Apply(_) | Self::Export(_) | Self::Inventory(_) | Self::Volume(_) => false,
             Self::Backup(verb) => matches!(verb, backup::Verb::Extract { .. }),
@@ -356,6 +368,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let done = match verb {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
         Verb::Guard { arguments } => return Ok(blixard_hypervisor::guard::run(arguments)),
+        Verb::Router { arguments } => return Ok(blixard_router::run(&arguments)),
         // These commands report the severity of their findings by the exit code.
         Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
         Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
@@ -418,76 +431,4 @@ fn block_on<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn command_definitions_are_valid() {
-        Cli::command().debug_assert();
-    }
-
-    fn visit(command: &clap::Command, path: &str, check: &dyn Fn(&clap::Command, &str)) {
-        check(command, path);
-        for inner in command.get_subcommands().filter(|inner| inner.get_name() != "help") {
-            visit(inner, &format!("{path} {}", inner.get_name()), check);
-        }
-    }
-
-    /// Commands without `-o`: they run on, pass bytes through, or draw a terminal.
-    const WITHOUT_FORMAT: &[&str] = &[
-        "blixard api openapi",
-        "blixard api proxy",
-        "blixard completions",
-        "blixard doc get",
-        "blixard export",
-        "blixard fetch",
-        "blixard guard",
-        "blixard image export",
-        "blixard inventory",
-        "blixard logs export",
-        "blixard man",
-        "blixard node",
-        "blixard relay",
-        "blixard names",
-        "blixard run",
-        "blixard ssh-config",
-        "blixard top",
-        "blixard ui",
-        "blixard version",
-        "blixard vm console",
-        "blixard vm cp",
-        "blixard vm exec",
-        "blixard vm forward",
-        "blixard vm screen",
-        "blixard vm ssh",
-        "blixard vm ssh-login",
-        "blixard vm ssh-proxy",
-        "blixard vm logs",
-    ];
-
-    #[test]
-    fn all_results_have_the_same_formats() {
-        visit(&Cli::command(), "blixard", &|command, path| {
-            let is_group = command.is_subcommand_required_set();
-            let format = command.get_arguments().find(|argument| argument.get_id() == "format");
-            let Some(format) = format else {
-                return assert!(is_group || WITHOUT_FORMAT.contains(&path), "{path} has no -o FORMAT");
-            };
-            assert!(!is_group && !WITHOUT_FORMAT.contains(&path), "{path} has -o FORMAT");
-            assert_eq!((format.get_short(), format.get_long()), (Some('o'), Some("output")), "{path}");
-            let values: Vec<_> = format.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
-            assert_eq!(values, ["table", "json", "yaml", "name"], "{path}");
-        });
-    }
-
-    #[test]
-    fn every_command_and_flag_has_a_help_text() {
-        visit(&Cli::command(), "blixard", &|command, path| {
-            assert!(command.get_about().is_some(), "{path} has no help text");
-            for argument in command.get_arguments() {
-                let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
-                assert!(!help.is_empty(), "{path}: {} has no help text", argument.get_id());
-            }
-        });
-    }
-}
+mod tests;

@@ -142,7 +142,7 @@ fn path(peer: &PeerView) -> String {
 }
 
 /// Describes a kind of path.
-fn path_name(path: PathKind) -> String {
+pub(super) fn path_name(path: PathKind) -> String {
     path.word().replace('_', " ")
 }
 
@@ -155,7 +155,7 @@ fn percent(permille: u32) -> String {
 }
 
 /// Formats microseconds as milliseconds, with one decimal.
-fn milliseconds(us: u64) -> String {
+pub(super) fn milliseconds(us: u64) -> String {
     let tenths = us.saturating_add(50) / 100;
     format!("{}.{}ms", tenths / 10, tenths % 10)
 }

@@ -104,6 +104,11 @@ impl Cluster {
         }
     }
 
+    /// Runs `act` on a host of the lab that has no node.
+    pub(crate) fn on_lab_host<T: Send>(&self, host: Host, act: impl FnOnce() -> T + Send) -> T {
+        self.lab.as_ref().unwrap().on(host, act).unwrap()
+    }
+
     pub(crate) fn cut(&self, id: usize, way: Cut) {
         let (lab, host) = self.host(id);
         lab.cut(host, way).unwrap();
@@ -261,6 +266,7 @@ impl Cluster {
         }
         // Only the tests for port mapping turn it on.
         command.env("BLIXARD_ENABLE_PORT_MAPPING", "false");
+        command.env("BLIXARD_ROUTER_ALLOW", crate::observer::OBSERVER);
         command.args(arguments).envs(self.plan.environment.iter().copied()).envs(environment.iter().copied());
         command.stdout(Stdio::null()).stderr(log);
         let child = self.on_host(id, || command.spawn().unwrap());

@@ -59,6 +59,20 @@ pub(crate) fn guest_file(name: &str) -> String {
     as_text(&path.canonicalize().unwrap()).to_owned()
 }
 
+/// Returns an archive of executable files in the format `newc`.
+fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (path, content) in files.iter().copied().chain([("TRAILER!!!", &[][..])]) {
+        let fields = [1, 0o100_755, 0, 0, 1, 0, content.len(), 0, 0, 0, 0, path.len() + 1, 0];
+        let header = format!("070701{}{path}\0", fields.map(|field| format!("{field:08x}")).concat());
+        for part in [header.as_bytes(), content] {
+            bytes.extend(part);
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+        }
+    }
+    bytes
+}
+
 impl Cluster {
     /// Imports the test guest as image `tiny`.
     pub(crate) fn import_tiny(&self, id: usize) {
@@ -70,6 +84,18 @@ impl Cluster {
         let (kernel, initrd) = (guest_file("vmlinuz"), guest_file(initrd));
         let import = ["image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd];
         self.run(id, &[&import[..], &["--cmdline", QUICK_BOOT]].concat()).ends_with(0);
+    }
+
+    /// Imports the test guest with further files.
+    pub(crate) fn import_with_files(&self, name: &str, cmdline: &str, files: &[(&str, &[u8])]) {
+        // The kernel creates no folders, so the files come after the archive that has them.
+        let mut whole = std::fs::read(guest_file("initrd.gz")).unwrap();
+        whole.resize(whole.len().next_multiple_of(4), 0);
+        whole.extend(archive(files));
+        let (kernel, initrd) = (guest_file("vmlinuz"), self.env.write(&format!("{name}.initrd"), whole));
+        let import =
+            ["image", "import", "--name", name, "--kernel", &kernel, "--initrd", &initrd, "--cmdline", cmdline];
+        self.run(1, &import).ends_with(0);
     }
 
     /// Returns the console log of a vm so far.

@@ -24,6 +24,7 @@ mod failover;
 mod firmware;
 mod forwarding;
 mod full_disk;
+mod guest_network;
 mod guests;
 mod http_client;
 mod http_server;

@@ -6,8 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
-use crate::guests::{QUICK_BOOT, guest_file};
+use crate::guests::QUICK_BOOT;
 use crate::program::eventually;
+
+/// Address at which the observer listens. The routers of all test clusters let their guests reach it.
+pub(crate) const OBSERVER: &str = "127.0.0.1:7777";
 
 /// The guest continues the counter on its disks. It uses no programs in its loop, which would be slow under emulation.
 const SCRIPT: &str = r#"load-volumes
@@ -45,31 +48,10 @@ pub(crate) struct Boot {
 #[derive(Clone, Default)]
 pub(crate) struct Observer(Arc<Mutex<Vec<Boot>>>);
 
-/// Returns an archive in the format `newc` with one file.
-fn archive(path: &str, content: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for (path, content) in [(path, content), ("TRAILER!!!", "")] {
-        let fields = [1, 0o100_644, 0, 0, 1, 0, content.len(), 0, 0, 0, 0, path.len() + 1, 0];
-        for part in [format!("070701{}{path}\0", fields.map(|field| format!("{field:08x}")).concat()), content.into()] {
-            bytes.extend(part.bytes());
-            bytes.resize(bytes.len().next_multiple_of(4), 0);
-        }
-    }
-    bytes
-}
-
 impl Observer {
     /// Listens on the loopback of each host, which no cut affects, and imports the image `beat`.
     pub(crate) fn start(cluster: &Cluster) -> Self {
-        let mut initrd = archive("etc/rc.local", SCRIPT);
-        // The kernel creates no folders, so the file comes after the archive that has them.
-        let mut whole = std::fs::read(guest_file("initrd.gz")).unwrap();
-        whole.resize(whole.len().next_multiple_of(4), 0);
-        whole.append(&mut initrd);
-        let (kernel, initrd) = (guest_file("vmlinuz"), cluster.env.write("beat.initrd", whole));
-        let import =
-            ["image", "import", "--name", "beat", "--kernel", &kernel, "--initrd", &initrd, "--cmdline", QUICK_BOOT];
-        cluster.run(1, &import).ends_with(0);
+        cluster.import_with_files("beat", QUICK_BOOT, &[("etc/rc.local", SCRIPT.as_bytes())]);
 
         let observer = Self::default();
         (1..=cluster.size()).for_each(|host| observer.listen(cluster, host));

@@ -11,7 +11,7 @@ use super::state::{HostChecks, Server};
 use super::view::margin;
 use super::{queue, reach};
 use crate::api::join::last_key_conflict;
-use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Net, Peer, Protection, Transfer};
+use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Net, Peer, Protection, Router, Transfer};
 use blixard_api::{Fault, PingView, QueuedState, bootstrap};
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
@@ -51,6 +51,7 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
         host,
         disks: disks(&server).await,
         protection: protection(&server),
+        router: router(&server).await,
         earlier_logins,
         net,
         group,
@@ -67,6 +68,17 @@ fn protection(server: &Server) -> Protection {
         gaps.into_iter().filter_map(|(vm, gap)| Some((state.vms.get(&vm)?.name.clone(), gap))).collect()
     });
     Protection { vms, failures: server.inner.availability.failures() }
+}
+
+async fn router(server: &Server) -> Router {
+    let user_mode = server.inner.raft.read(|state| {
+        let running = state.vms_on(server.inner.me).filter(|vm| vm.should_run());
+        running.filter(|vm| !state.definition(vm).card().is_private()).map(|vm| vm.name.clone()).collect()
+    });
+    let status = server.inner.network.status();
+    let ports = status.ports.into_iter().map(|(_, reason)| reason).collect();
+    let fallbacks = server.inner.network.fallbacks().await;
+    Router { fallbacks, failure: status.failure, ports, guests: status.guests, user_mode }
 }
 
 async fn disks(server: &Server) -> Disks {

@@ -28,6 +28,7 @@ mod leadership;
 mod logins;
 mod logs;
 mod monitoring;
+mod network;
 mod notifications;
 mod peers;
 mod points;

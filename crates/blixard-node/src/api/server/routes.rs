@@ -28,8 +28,8 @@ use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
 use super::state::Server;
 use super::{
     audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
-    events, guests, images, leadership, logins, logs, monitoring, notifications, peers, points, queue, rate_limits,
-    reach, recovery, relays, replicas, restores, shares, tokens, vms, volumes, what_if,
+    events, guests, images, leadership, logins, logs, monitoring, network, notifications, peers, points, queue,
+    rate_limits, reach, recovery, relays, replicas, restores, shares, tokens, vms, volumes, what_if,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
@@ -809,6 +809,32 @@ fn table() -> Vec<Route> {
             "Show what the loss of nodes would do to their VMs.",
             json::<WhatIfView>,
         ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms/{name}/reach",
+            network::reach,
+            "Say whether a VM may connect to another.",
+            json::<blixard_core::Reachability>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/net/router",
+            network::router,
+            "Show the guests' router on a node.",
+            json::<blixard_api::RouterView>,
+        )
+        .about(Node, "/net/router"),
+        route(
+            Admin,
+            Method::POST,
+            "/v1/net/restart",
+            network::restart,
+            "Replace the guests' router on a node.",
+            json::<NodeId>,
+        )
+        .about(Node, "/net/restart"),
     ]
 }
 

@@ -24,6 +24,7 @@ use crate::dashboard::Dashboard;
 use crate::documents::Documents;
 use crate::history::History;
 use crate::logs::Logs;
+use crate::network::GuestNetwork;
 use crate::notify::Notifier;
 use crate::points::PointWorker;
 use crate::replicas::Replicas;
@@ -60,6 +61,7 @@ pub(crate) struct ApiServices {
     pub(crate) points: PointWorker,
     pub(crate) replicas: Replicas,
     pub(crate) availability: Availability,
+    pub(crate) network: GuestNetwork,
     pub(crate) driver: Arc<dyn Driver>,
     /// True if the last periodic check has reached a leader.
     pub(crate) contact: tokio::sync::watch::Receiver<bool>,

@@ -82,8 +82,8 @@ impl TunnelSlot {
     /// Carries a tunnel between a client and a guest of this node.
     pub(super) async fn serve(self, client: OnUpgrade, guest: OwnedFd, agent: Agent, vm: VmId) -> anyhow::Result<()> {
         let guest = TcpStream::from(guest);
-        // The socket of a screen has no such addresses.
-        let addresses = guest.local_addr().ok().zip(guest.peer_addr().ok());
+        // Only a tunnel into QEMU's user-mode network has its peer on the host.
+        let addresses = guest.local_addr().ok().zip(guest.peer_addr().ok().filter(|peer| peer.ip().is_loopback()));
         let guest = Socket::new(guest.into())?;
         let mut client = Stream::new(client.await?);
 

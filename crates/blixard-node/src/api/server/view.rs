@@ -264,6 +264,9 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         .and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
     (view.labels, view.description) = (definition.labels.clone(), definition.description.clone());
 
+    let address = state.network.address(vm.id).filter(|_| definition.card().is_private());
+    view.network = address.map(|address| blixard_api::PrivateCardView::new(address, definition.card()));
+
     let points = state.points_of(vm.id);
     (view.snapshots, view.jobs) =
         (points.snapshots.len(), points.jobs.iter().map(|job| job.task.to_string()).collect());

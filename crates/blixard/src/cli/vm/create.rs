@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_api::{Client, ImageView, PutDefinition, VmView};
 use blixard_core::{
-    DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, PublishedPort, RestartPolicy, VmDefinition, VmName,
+    DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition, VmName,
 };
 use blixard_hypervisor::VCPUS_MAX;
 use clap::Args;
@@ -72,9 +72,10 @@ pub(super) struct Settings {
     /// image's disk.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
-    /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. May be repeated.
+    /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @NODE, @KEY=VALUE
+    /// or @all after it, these nodes listen instead. May be repeated.
     #[arg(long = "publish", value_name = "PORTS")]
-    publish: Vec<PublishedPort>,
+    publish: Vec<Publication>,
     /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
     #[arg(long, value_name = "POLICY", default_value = "on-failure", value_parser = values::restart_policy)]
     restart: RestartPolicy,

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
 use blixard_core::{
-    BackupPolicy, ConfigSource, Firmware, FirstBoot, NodeId, Retention, Rpo, Schedule, Strategy, TargetName, VmChange,
-    VmDefinition, VolumeName,
+    Allow, BackupPolicy, ConfigSource, Firmware, FirstBoot, Network, NodeId, Outbound, Retention, Rpo, Schedule,
+    Strategy, TargetName, VmChange, VmDefinition, VolumeName,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
@@ -131,6 +131,20 @@ pub(super) struct Properties {
     /// Let such a restart lose at most this time of writes, from 1s to 24h. Default: 5m.
     #[arg(long, value_name = "TIME")]
     max_loss: Option<Rpo>,
+    /// Connect the VM to the network of all guests (private), or to a NAT of its own (user). Default: private.
+    #[arg(long = "net", value_name = "NETWORK")]
+    network: Option<Network>,
+    /// Refuse connections from other VMs, except those of --allow, until --isolate=off.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    isolate: Option<bool>,
+    /// Add a rule that lets a VM, or those with a label, connect to this isolated one: web:5432, tier=app:53/udp, or web
+    /// for all ports. May be repeated.
+    #[arg(long, value_name = "RULE")]
+    allow: Vec<Allow>,
+    /// Let the guest reach these destinations outside the private network: all, internet or none. Default: all.
+    #[arg(long, value_name = "WHERE")]
+    outbound: Option<Outbound>,
 }
 
 /// Flags, with the content of the files that they name.
@@ -205,6 +219,18 @@ impl Edits<'_> {
         for volume in &flags.volumes {
             if !definition.volumes.contains(volume) {
                 definition.volumes.push(volume.clone());
+            }
+        }
+
+        let card = definition.card_mut();
+        (card.network, card.outbound) = (flags.network.or(card.network), flags.outbound.unwrap_or(card.outbound));
+        card.isolate = flags.isolate.unwrap_or(card.isolate);
+        if flags.isolate == Some(false) {
+            card.allow.clear();
+        }
+        for rule in &flags.allow {
+            if !card.allow.contains(rule) {
+                card.allow.push(rule.clone());
             }
         }
 

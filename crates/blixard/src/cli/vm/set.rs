@@ -3,7 +3,7 @@
 use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
-use blixard_core::{Difference, PublishedPort, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase};
+use blixard_core::{Allow, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -43,12 +43,16 @@ pub(in crate::cli) struct Set {
     /// Grow the disk to this size, as in 20G.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
-    /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. May be repeated.
+    /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @NODE, @KEY=VALUE or @all after it, these
+    /// nodes listen instead of the VM's host. May be repeated.
     #[arg(long, value_name = "PORTS")]
-    publish: Vec<PublishedPort>,
+    publish: Vec<Publication>,
     /// Stop publishing this port of the host. May be repeated.
     #[arg(long, value_name = "HOST_PORT")]
     unpublish: Vec<u16>,
+    /// Remove this rule of --allow. May be repeated.
+    #[arg(long = "disallow", value_name = "RULE")]
+    removed_rules: Vec<Allow>,
     /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
     #[arg(long, value_name = "POLICY", value_parser = values::restart_policy)]
     restart: Option<RestartPolicy>,
@@ -89,18 +93,36 @@ impl Set {
     pub(super) fn changes(&self) -> anyhow::Result<Changes<'_>> {
         let (mut change, edits) = (self.released.change(), self.properties.read()?);
         (change.vcpus, change.memory_mib, change.disk_mib) = (self.vcpus, self.memory, self.disk);
-        (change.publish, change.unpublish, change.restart) =
-            (self.publish.clone(), self.unpublish.clone(), self.restart);
+        change.publish = self.publish.iter().filter(|it| it.at.is_none()).map(|it| it.port).collect();
+        (change.unpublish, change.restart) = (self.unpublish.clone(), self.restart);
         change.labels.extend(self.removed_labels.iter().map(|key| (key.clone(), None)));
-        if change == VmChange::default() && edits.are_empty() && self.unset.is_empty() {
+        if change == VmChange::default() && !self.needs_definition(&edits) {
             return Err(Failure::usage("no change is given").next_step("see `blixard vm set --help`").into());
         }
         Ok(Changes { released: change, edits })
     }
 
+    /// Returns true if a flag changes a property that only a whole definition has.
+    fn needs_definition(&self, edits: &Edits<'_>) -> bool {
+        let has_remote_ports = self.publish.iter().any(|it| it.at.is_some());
+        !edits.are_empty() || !self.unset.is_empty() || !self.removed_rules.is_empty() || has_remote_ports
+    }
+
+    /// Publishes the ports on other nodes, and removes rules.
+    fn edit_card(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
+        definition.publish(&Vec::from_iter(self.publish.iter().filter(|it| it.at.is_some()).cloned()));
+        let rules = &mut definition.card_mut().allow;
+        if let Some(rule) = self.removed_rules.iter().find(|rule| !rules.contains(rule)) {
+            let failure = Failure::usage(format!("VM {} has no rule {rule}", self.name));
+            return Err(failure.next_step(format!("`blixard vm status {}` lists its rules", self.name)).into());
+        }
+        rules.retain(|rule| !self.removed_rules.contains(rule));
+        Ok(())
+    }
+
     /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
     async fn write(&self, client: &Client, changes: &Changes<'_>) -> anyhow::Result<(VmView, Vec<Difference>)> {
-        if changes.edits.are_empty() && self.unset.is_empty() {
+        if !self.needs_definition(&changes.edits) {
             // This request needs no read before it, and works with nodes of release 0.2.0.
             return Ok((client.change_vm(&self.name, &changes.released).await?, Vec::new()));
         }
@@ -112,6 +134,7 @@ impl Set {
             changes.released.edit(&mut released).map_err(|rejection| ClientError::Fault(rejection.into()))?;
             let mut request = PutDefinition::new(released.clone()).expecting(&read);
             self.unset.iter().for_each(|property| property.reset(&mut request.definition));
+            self.edit_card(&mut request.definition)?;
             changes.edits.edit(&mut request.definition)?;
             request.unchecked_user_data = changes.edits.has_unchecked_user_data();
 
@@ -149,7 +172,9 @@ impl Set {
         let has_ports = !change.publish.is_empty() || !change.unpublish.is_empty();
         let devices = named(&[("ports", has_ports), ("disk size", change.disk_mib.is_some())]);
         let size = named(&[("processors", change.vcpus.is_some()), ("memory", change.memory_mib.is_some())]);
-        let is_live = vm.phase == VmPhase::Running.word() && !(devices.is_empty() && size.is_empty());
+        // The command ends only when the router has the new rules.
+        let has_card = differences.iter().any(|difference| difference.property.starts_with("network_cards"));
+        let is_live = vm.phase == VmPhase::Running.word() && (has_card || !devices.is_empty() || !size.is_empty());
         let adjusted = if is_live { Some(client.adjust_vm(&vm.name).await) } else { None };
         let (has_devices, has_size, not_live) = match adjusted {
             Some(Ok(AdjustedView { not_resized })) => {

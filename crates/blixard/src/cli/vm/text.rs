@@ -138,7 +138,7 @@ pub(in crate::cli) fn details(view: &VmView) -> Table {
         table.row([&"until restart", &format!("{} vcpus, {}", size.vcpus, output::mebibytes(size.memory_mib))]);
     }
     table.row([&"disk", &disk_text(view)]);
-    table.row([&"published", &output::list(&view.publish)]);
+    table.row([&"published", &published(view)]);
     table.row([&"restart", &format!("{}, {} in this run", view.restart, view.restarts)]);
     optional_rows(&mut table, view);
     for file in &view.config_files {
@@ -167,6 +167,11 @@ pub(in crate::cli) fn details(view: &VmView) -> Table {
     table
 }
 
+/// Lists the published ports, also those on other nodes.
+fn published(view: &VmView) -> String {
+    view.options.network.as_ref().map_or_else(|| output::list(&view.publish), |card| output::list(&card.publish))
+}
+
 fn optional_rows(table: &mut Table, view: &VmView) {
     let (options, mode) = (&view.options, view.options.boot_mode);
     let labels: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -185,7 +190,15 @@ fn optional_rows(table: &mut Table, view: &VmView) {
     let failure =
         options.backup_failure.as_ref().map(|failure| format!("{} ago: {}", output::age(failure.at), failure.reason));
     let protection = options.protection.as_ref().map(|it| it.gap.as_ref().map_or("protected".to_owned(), gap_text));
+    let card = options.network.as_ref();
+    let allowed = card.filter(|card| card.isolate).map(|card| match &card.allow[..] {
+        [] => "from all VMs".to_owned(),
+        rules => format!("except {}", rules.join(", ")),
+    });
     for (name, value) in [
+        ("network", card.map(|card| format!("{}, {}.internal", card.address, view.name)).unwrap_or_default()),
+        ("isolated", allowed.unwrap_or_default()),
+        ("outbound", card.map(|card| card.outbound.clone()).filter(|it| it != "all").unwrap_or_default()),
         ("description", options.description.clone()),
         ("labels", labels.join(", ")),
         ("devices", devices.join(", ")),
@@ -266,7 +279,7 @@ pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
             &vm.vcpus,
             &output::mebibytes(vm.memory_mib),
             &disk_text(vm),
-            &output::list(&vm.publish),
+            &published(vm),
             &output::age(vm.created_at),
             &vm.guest.as_ref().and_then(|guest| guest.addresses.first()).map_or_else(String::new, ToString::to_string),
             &reason(vm).or_else(|| Some(gap_of(vm)?.reason.clone())).unwrap_or_default(),

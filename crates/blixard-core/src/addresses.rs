@@ -1,0 +1,87 @@
+//! Addresses of VMs in the private network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use crate::VmId;
+
+/// Numbers of guests in the subnet. The gateway has the number 1.
+const HOSTS: RangeInclusive<u16> = 2..=0xfffe;
+
+/// The addresses 10.X.0.0/16.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Subnet(pub(crate) u8);
+
+impl Subnet {
+    /// Returns the address with this number.
+    pub fn address(self, host: u16) -> Ipv4Addr {
+        let [high, low] = host.to_be_bytes();
+        Ipv4Addr::new(10, self.0, high, low)
+    }
+
+    /// Returns the address of the router, which is the same on all hosts.
+    pub fn gateway(self) -> Ipv4Addr {
+        self.address(1)
+    }
+
+    /// Returns true for its addresses.
+    pub fn contains(self, address: Ipv4Addr) -> bool {
+        address.octets()[..2] == [10, self.0]
+    }
+}
+
+impl fmt::Display for Subnet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/16", self.address(0))
+    }
+}
+
+/// Addresses of the private network.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PrivateNetwork {
+    /// It is chosen for the first VM, and never changes.
+    subnet: Option<Subnet>,
+    /// Number of each VM that has ever been in the network.
+    hosts: BTreeMap<VmId, u16>,
+    /// Last number that was assigned. The search continues after it, so that freed addresses are reused last.
+    last: u16,
+}
+
+impl PrivateNetwork {
+    /// Returns the subnet, once a VM has had an address.
+    pub fn subnet(&self) -> Option<Subnet> {
+        self.subnet
+    }
+
+    /// Returns the address of a VM. It keeps one that it has had in the private network until its deletion.
+    pub fn address(&self, vm: VmId) -> Option<Ipv4Addr> {
+        Some(self.subnet?.address(*self.hosts.get(&vm)?))
+    }
+
+    pub(crate) fn release(&mut self, vm: VmId) {
+        self.hosts.remove(&vm);
+    }
+
+    /// Gives a VM the next free address. The subnet counts only for the first VM.
+    pub(crate) fn assign(&mut self, vm: VmId, subnet: Subnet) {
+        let host = self.next_free().expect("the check of the card has found a free address");
+        (self.subnet, self.last) = (self.subnet.or(Some(subnet)), host);
+        self.hosts.insert(vm, host);
+    }
+
+    /// Returns the VMs that have an address.
+    pub(crate) fn vms(&self) -> impl Iterator<Item = &VmId> {
+        self.hosts.keys()
+    }
+
+    pub(crate) fn next_free(&self) -> Option<u16> {
+        let taken: BTreeSet<u16> = self.hosts.values().copied().collect();
+        let later = self.last.saturating_add(1).max(*HOSTS.start())..=*HOSTS.end();
+        // Some programs take an address that ends in 0 or 255 for that of a network.
+        later.chain(HOSTS).find(|host| !matches!(host & 0xff, 0 | 0xff) && !taken.contains(host))
+    }
+}

@@ -1,0 +1,316 @@
+//! Network card of a VM: its network, its published ports and its rules.
+
+use std::fmt;
+use std::str::FromStr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::is_default;
+use super::text::{self, Text, shortened};
+use crate::{Node, NodeId, Protocol, PublishedPort, VmDefinition, VmName, limits};
+
+const PUBLICATION_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?(@.+)?$";
+
+/// Network card of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct CardDefinition {
+    /// `private` for the network of all guests, or `user` for a NAT of the guest's own. Without a value, a new VM gets
+    /// `private`, and an existing VM keeps its network.
+    #[serde(skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = "^(private|user)$"))]
+    pub network: Option<Network>,
+    /// Published ports of the guest, each as `[ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp][@NODE|@KEY=VALUE|@all]`. Without
+    /// `@`, the VM's own host listens.
+    #[serde(skip_serializing_if = "is_default", with = "text::list")]
+    #[schemars(with = "Vec<String>", length(max = limits::PUBLISH_MAX), inner(regex(pattern = PUBLICATION_PATTERN)))]
+    pub publish: Vec<Publication>,
+    /// True to refuse connections from other VMs, except those in `allow`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub isolate: bool,
+    /// VMs that may connect to an isolated VM, each as `NAME` or `KEY=VALUE` of a label, then `[:PORT[-PORT][/tcp|/udp]]`.
+    #[serde(skip_serializing_if = "is_default", with = "text::list")]
+    #[schemars(with = "Vec<String>", length(max = limits::RULES_MAX), inner(regex(pattern = crate::names::TEXT_PATTERN)))]
+    pub allow: Vec<Allow>,
+    /// Destinations outside the private network that the guest may reach: `all`, `internet` or `none`.
+    #[serde(skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "String", regex(pattern = "^(all|internet|none)$"))]
+    pub outbound: Outbound,
+}
+
+/// Network that a card is connected to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Network {
+    /// The network of all guests of the cluster.
+    Private,
+    /// QEMU's user-mode network: a NAT for this guest alone.
+    User,
+}
+
+/// Destinations outside the private network that a guest may reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Outbound {
+    /// The internet and the networks of its host.
+    #[default]
+    All,
+    /// Public addresses only.
+    Internet,
+    /// Nothing, and no names but those of guests.
+    None,
+}
+
+/// Published port, with the nodes that listen for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Publication {
+    /// The ports of host and guest.
+    pub port: PublishedPort,
+    /// Nodes that listen. Without a value, the VM's own host does.
+    pub at: Option<Listeners>,
+}
+
+/// Nodes that listen for a published port, wherever its VM runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Listeners {
+    /// One node.
+    Node(NodeId),
+    /// The nodes with this label.
+    Label(String, String),
+    /// All nodes.
+    All,
+}
+
+/// Rule that lets VMs connect to an isolated one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Allow {
+    pub(crate) from: Selector,
+    /// Without a value, all ports and protocols.
+    pub(crate) ports: Option<Ports>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Selector {
+    Name(VmName),
+    Label(String, String),
+}
+
+/// Range of ports of one protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Ports {
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// Lowest port.
+    pub first: u16,
+    /// Highest port.
+    pub last: u16,
+}
+
+impl CardDefinition {
+    /// Returns true if the card is in the private network.
+    pub fn is_private(&self) -> bool {
+        self.network == Some(Network::Private)
+    }
+
+    /// Returns true if the card restricts connections, which only a router can do.
+    pub fn has_rules(&self) -> bool {
+        self.isolate || self.outbound != Outbound::All
+    }
+
+    /// Returns true if the card cannot work as it is defined in the user-mode network.
+    pub fn needs_router(&self) -> bool {
+        self.has_rules() || self.publish.iter().any(|it| it.at.is_some())
+    }
+}
+
+impl Listeners {
+    pub(crate) fn include(&self, node: &Node) -> bool {
+        match self {
+            Self::Node(id) => node.id == *id,
+            Self::Label(key, value) => node.labels.get(key) == Some(value),
+            Self::All => true,
+        }
+    }
+}
+
+impl Publication {
+    /// Returns true if the two may meet on one host, and cannot both listen there. A VM can move to any host.
+    pub(crate) fn collides_with(&self, other: &Self) -> bool {
+        let are_apart = match (&self.at, &other.at) {
+            (Some(Listeners::Node(one)), Some(Listeners::Node(other))) => one != other,
+            (Some(Listeners::Label(key, one)), Some(Listeners::Label(other_key, other))) => {
+                key == other_key && one != other
+            }
+            _ => false,
+        };
+        !are_apart && self.port.collides_with(&other.port)
+    }
+}
+
+impl From<PublishedPort> for Publication {
+    fn from(port: PublishedPort) -> Self {
+        Self { port, at: None }
+    }
+}
+
+impl Allow {
+    pub(crate) fn admits(&self, vm: &VmDefinition) -> bool {
+        match &self.from {
+            Selector::Name(name) => vm.name == *name,
+            Selector::Label(key, value) => vm.labels.get(key) == Some(value),
+        }
+    }
+}
+
+impl Ports {
+    pub(crate) fn contain(&self, other: &Self) -> bool {
+        self.protocol == other.protocol && self.first <= other.first && other.last <= self.last
+    }
+}
+
+fn label(text: &str) -> Option<(String, String)> {
+    let (key, value) = text.split_once('=')?;
+    let is_word = |word: &str| !word.is_empty() && word.len() <= limits::WORD_CHARS_MAX * 4;
+    (is_word(key) && is_word(value) && !text.contains(char::is_control)).then(|| (key.to_owned(), value.to_owned()))
+}
+
+impl Text for Network {
+    const EXPECTED: &str = "private or user";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text::one_of([Self::Private, Self::User], text)
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Private => "private",
+            Self::User => "user",
+        }
+        .to_owned()
+    }
+}
+
+impl Text for Outbound {
+    const EXPECTED: &str = "all, internet or none";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text::one_of([Self::All, Self::Internet, Self::None], text)
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::All => "all",
+            Self::Internet => "internet",
+            Self::None => "none",
+        }
+        .to_owned()
+    }
+}
+
+impl Text for Publication {
+    const EXPECTED: &str = "ports such as \"8080:80/tcp\"";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let (ports, nodes) = text.split_once('@').map_or((text, None), |(ports, nodes)| (ports, Some(nodes)));
+        let port = PublishedPort::with_any_ports(&ports.to_ascii_lowercase());
+        let port = port.ok_or_else(|| PublishedPort::refusal(&shortened(text)))?;
+        let listeners = |nodes: &str| match (nodes.parse(), label(nodes)) {
+            _ if nodes.eq_ignore_ascii_case("all") => Ok(Listeners::All),
+            (Ok(node), _) => Ok(Listeners::Node(node)),
+            (_, Some((key, value))) => Ok(Listeners::Label(key, value)),
+            _ => Err(format!("{:?} names no nodes after the @: expected a number, KEY=VALUE or all", shortened(text))),
+        };
+        Ok(Self { port, at: nodes.map(listeners).transpose()? })
+    }
+
+    fn text(&self) -> String {
+        match &self.at {
+            None => self.port.to_string(),
+            Some(Listeners::Node(node)) => format!("{}@{node}", self.port),
+            Some(Listeners::Label(key, value)) => format!("{}@{key}={value}", self.port),
+            Some(Listeners::All) => format!("{}@all", self.port),
+        }
+    }
+}
+
+impl FromStr for Publication {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parsed = Self::parse(text)?;
+        let has_ports = parsed.port.host_port != 0 && parsed.port.guest_port != 0;
+        if has_ports { Ok(parsed) } else { Err(PublishedPort::refusal(text)) }
+    }
+}
+
+impl Text for Ports {
+    const EXPECTED: &str = "PORT[-PORT][/tcp|/udp], with ports from 1 to 65535";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.word().eq_ignore_ascii_case(protocol));
+        match (protocol, first.parse(), last.parse()) {
+            (Some(protocol), Ok(first @ 1..), Ok(last)) if first <= last => Ok(Self { protocol, first, last }),
+            _ => Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED)),
+        }
+    }
+
+    fn text(&self) -> String {
+        let last = if self.first == self.last { String::new() } else { format!("-{}", self.last) };
+        format!("{}{last}/{}", self.first, self.protocol.word())
+    }
+}
+
+impl Text for Allow {
+    const EXPECTED: &str = "a rule such as \"web:5432\", \"tier=app:53/udp\" or \"web\"";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let (from, ports) = text.rsplit_once(':').map_or((text, None), |(from, ports)| (from, Some(ports)));
+        let from = match (from.parse(), label(from)) {
+            (Ok(name), _) => Selector::Name(name),
+            (_, Some((key, value))) => Selector::Label(key, value),
+            _ => return Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED)),
+        };
+        Ok(Self { from, ports: ports.map(Ports::parse).transpose()? })
+    }
+
+    fn text(&self) -> String {
+        let ports = self.ports.map(|ports| format!(":{ports}")).unwrap_or_default();
+        match &self.from {
+            Selector::Name(name) => format!("{name}{ports}"),
+            Selector::Label(key, value) => format!("{key}={value}{ports}"),
+        }
+    }
+}
+
+macro_rules! display_as_text {
+    ($($type:ty),*) => {$(
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(&self.text())
+            }
+        }
+    )*};
+}
+display_as_text!(Network, Outbound, Publication, Ports, Allow);
+
+macro_rules! parse_as_text {
+    ($($type:ty),*) => {$(
+        impl FromStr for $type {
+            type Err = String;
+
+            fn from_str(text: &str) -> Result<Self, String> {
+                Self::parse(text)
+            }
+        }
+    )*};
+}
+parse_as_text!(Network, Outbound, Ports, Allow);

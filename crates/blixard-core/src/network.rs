@@ -1,0 +1,71 @@
+//! The private network of guests: its addresses, and what follows from them for each node.
+//!
+//! ```text
+//! network.rs          assigns addresses, and checks cards against other VMs
+//! network/config.rs   turns the state into the configuration of one node's router
+//! network/reach.rs    says whether one VM may connect to another, and why
+//! ```
+
+mod config;
+mod reach;
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use crate::limits::{self, Checked};
+use crate::{CardDefinition, Listeners, Publication, Rejection, State, Subnet, VmId};
+pub use config::{Grant, ListenedPort, MeshRoutes, RoutedGuest, RouterConfig};
+pub use reach::Reachability;
+
+/// Second bytes of the subnets that a cluster chooses from. Clouds, Kubernetes and home routers have their defaults in
+/// other parts of 10.0.0.0/8.
+const SUBNETS: RangeInclusive<u8> = 160..=239;
+
+impl State {
+    /// Checks that a VM can have a card beside all other VMs.
+    pub(crate) fn check_card(&self, id: VmId, card: &CardDefinition) -> Checked {
+        let before = self.vms.get(&id).map(|vm| self.definition(vm));
+        let is_new = |port: &&Publication| before.as_ref().is_none_or(|before| !before.card().publish.contains(port));
+        for port in card.publish.iter().filter(is_new) {
+            if let Some(Listeners::Node(node)) = port.at
+                && !self.nodes.contains_key(&node)
+            {
+                return Err(Rejection::UnknownNode(node));
+            }
+            for other in self.vms.values().filter(|vm| vm.id != id) {
+                // The scheduler keeps two VMs apart that publish a port on their own hosts.
+                let collides =
+                    |taken: &&Publication| port.collides_with(taken) && (port.at.is_some() || taken.at.is_some());
+                if let Some(taken) = self.definition(other).card().publish.iter().find(collides) {
+                    let name = &other.name;
+                    return limits::invalid(format!(
+                        "the published port {port} may meet {taken} of VM {name} on one host: choose another port, \
+                         or name different nodes for both"
+                    ));
+                }
+            }
+        }
+
+        if card.is_private() && self.network.address(id).is_none() && self.network.next_free().is_none() {
+            return limits::invalid("the private network has no free address: delete VMs, or use --net user".into());
+        }
+        Ok(())
+    }
+
+    /// Gives a VM in the private network an address, unless it has one.
+    pub(crate) fn assign_address(&mut self, id: VmId) {
+        let is_private = self.vms.get(&id).is_some_and(|vm| self.definition(vm).card().is_private());
+        if is_private && self.network.address(id).is_none() {
+            self.network.assign(id, self.network.subnet().unwrap_or_else(|| self.choose_subnet()));
+        }
+    }
+
+    /// Chooses a subnet in which no member has an address. The choice differs between clusters.
+    fn choose_subnet(&self) -> Subnet {
+        let first = self.cluster.map_or(0, |cluster| usize::from(cluster.0[0])) % SUBNETS.len();
+        let mut subnets = SUBNETS.cycle().skip(first).take(SUBNETS.len()).map(Subnet);
+        let addresses = || self.nodes.values().flat_map(|node| &node.addresses).map(|address| address.ip());
+        let is_free = |subnet: &Subnet| !addresses().any(|ip| matches!(ip, IpAddr::V4(ip) if subnet.contains(ip)));
+        subnets.find(is_free).unwrap_or(Subnet(*SUBNETS.start()))
+    }
+}

@@ -1,0 +1,160 @@
+//! Turns the state into the configuration of one node's router, and into its routes to other nodes.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Allow, EndpointId, NodeId, Outbound, Ports, Protocol, PublishedPort, State, Subnet, Vm, VmDefinition, VmId,
+};
+
+/// All that the router of one node knows about the cluster. Routers outlive an upgrade, so a new field needs a default.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RouterConfig {
+    /// Subnet of the private network.
+    pub subnet: Subnet,
+    /// VMs of this node.
+    pub guests: Vec<RoutedGuest>,
+    /// Addresses of all VMs by their names, without the domain.
+    pub names: BTreeMap<String, Ipv4Addr>,
+    /// Published ports on which this node listens.
+    pub ports: Vec<ListenedPort>,
+}
+
+/// VM of a router's own node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RoutedGuest {
+    /// The VM.
+    pub vm: VmId,
+    /// Its address.
+    pub address: Ipv4Addr,
+    /// Destinations outside that it may reach.
+    pub outbound: Outbound,
+    /// Connections that other VMs may open to it. Without a value, all.
+    pub grants: Option<Vec<Grant>>,
+    /// Its ports for which other nodes may listen.
+    pub remote_ports: BTreeSet<(Protocol, u16)>,
+}
+
+/// Rule with the addresses of its VMs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Grant {
+    /// Addresses that may connect; at least one.
+    pub sources: Vec<Ipv4Addr>,
+    /// Without a value, all ports and protocols.
+    pub ports: Option<Ports>,
+}
+
+/// Published port on which a node listens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ListenedPort {
+    /// The ports of host and guest.
+    pub port: PublishedPort,
+    /// Address of the guest.
+    pub guest: Ipv4Addr,
+}
+
+/// Nodes that packets of guests go to and come from.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct MeshRoutes {
+    /// Subnet of the private network.
+    pub subnet: Subnet,
+    /// Node of each VM that runs elsewhere.
+    pub hosts: BTreeMap<Ipv4Addr, EndpointId>,
+    /// Other nodes that listen for a port of one of this node's VMs.
+    pub listeners: BTreeMap<(Ipv4Addr, Protocol, u16), BTreeSet<EndpointId>>,
+    /// Addresses of this node's VMs.
+    pub local: BTreeSet<Ipv4Addr>,
+    /// Ports of VMs for which this node listens.
+    pub listened: BTreeSet<(Ipv4Addr, Protocol, u16)>,
+}
+
+/// VM in the private network.
+struct Member<'a> {
+    vm: &'a Vm,
+    definition: Cow<'a, VmDefinition>,
+    address: Ipv4Addr,
+}
+
+impl RouterConfig {
+    /// Returns a configuration with one isolated guest, `sample`, with which a router tests its host.
+    pub fn sample(subnet: Subnet) -> Self {
+        let address = subnet.address(0);
+        let (grants, remote_ports) = (Some(Vec::new()), BTreeSet::new());
+        let guest = RoutedGuest { vm: VmId([0; 16]), address, outbound: Outbound::None, grants, remote_ports };
+        Self { subnet, guests: vec![guest], names: [("sample".to_owned(), address)].into(), ports: Vec::new() }
+    }
+}
+
+impl Member<'_> {
+    fn node(&self) -> Option<NodeId> {
+        self.vm.placement.map(|placement| placement.node)
+    }
+}
+
+impl State {
+    /// Returns the configuration of a node's router and its routes, or none while the cluster has no private network.
+    pub fn network_of(&self, me: NodeId) -> Option<(RouterConfig, MeshRoutes)> {
+        let (subnet, node, members) = (self.network.subnet()?, self.nodes.get(&me)?, self.network_members());
+        let mut config = RouterConfig { subnet, ..RouterConfig::default() };
+        let mut routes = MeshRoutes { subnet, ..MeshRoutes::default() };
+        for member in &members {
+            let (address, is_here) = (member.address, member.node() == Some(me));
+            config.names.insert(member.vm.name.to_string(), address);
+            if is_here {
+                config.guests.push(routed_guest(member, &members));
+                routes.local.insert(address);
+            } else if let Some(host) = member.node().and_then(|host| self.nodes.get(&host)) {
+                routes.hosts.insert(address, host.endpoint);
+            }
+
+            // A guest that shuts down still serves its clients.
+            if !member.vm.should_run() && !member.vm.may_have_guest() {
+                continue;
+            }
+            for published in &member.definition.card().publish {
+                let target = (address, published.port.protocol, published.port.guest_port);
+                if published.at.as_ref().map_or(is_here, |nodes| nodes.include(node)) {
+                    config.ports.push(ListenedPort { port: published.port, guest: address });
+                    routes.listened.insert(target);
+                }
+                if let Some(nodes) = published.at.as_ref().filter(|_| is_here) {
+                    let others = self.nodes.values().filter(|other| other.id != me && nodes.include(other));
+                    routes.listeners.entry(target).or_default().extend(others.map(|other| other.endpoint));
+                }
+            }
+        }
+        Some((config, routes))
+    }
+
+    fn network_members(&self) -> Vec<Member<'_>> {
+        let member = |id: &VmId| {
+            let (vm, address) = (self.vms.get(id)?, self.network.address(*id)?);
+            Some(Member { vm, definition: self.definition(vm), address }).filter(|it| it.definition.card().is_private())
+        };
+        self.network.vms().filter_map(member).collect()
+    }
+}
+
+fn routed_guest(member: &Member<'_>, members: &[Member<'_>]) -> RoutedGuest {
+    let card = member.definition.card();
+    let grant = |rule: &Allow| {
+        let sources: Vec<_> = members.iter().filter(|it| rule.admits(&it.definition)).map(|it| it.address).collect();
+        (!sources.is_empty()).then_some(Grant { sources, ports: rule.ports })
+    };
+    let remote = card.publish.iter().filter(|it| it.at.is_some());
+    RoutedGuest {
+        vm: member.vm.id,
+        address: member.address,
+        outbound: card.outbound,
+        grants: card.isolate.then(|| card.allow.iter().filter_map(grant).collect()),
+        remote_ports: remote.map(|it| (it.port.protocol, it.port.guest_port)).collect(),
+    }
+}

@@ -1,0 +1,88 @@
+//! Says whether one VM may connect to another, and why.
+
+use std::net::Ipv4Addr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Allow, NodeId, Phase, Ports, State, Vm, VmName};
+
+/// Answer to the question whether one VM reaches a port of another.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Reachability {
+    /// VM that connects.
+    pub from: VmName,
+    /// Its address; `null` outside the private network.
+    pub from_address: Option<Ipv4Addr>,
+    /// Its node.
+    pub from_node: Option<NodeId>,
+    /// VM that it connects to.
+    pub to: VmName,
+    /// Its address; `null` outside the private network.
+    pub to_address: Option<Ipv4Addr>,
+    /// Its node.
+    pub to_node: Option<NodeId>,
+    /// True if nothing in the cluster's state stops the connection. The guests may have firewalls of their own.
+    pub is_allowed: bool,
+    /// The deciding rule or fact.
+    pub reason: String,
+    /// Next step for a connection that is not allowed.
+    pub advice: Option<String>,
+}
+
+impl State {
+    /// Says whether a VM reaches ports of another. Without ports, the answer is about `ping`.
+    pub fn reachability(&self, from: &Vm, to: &Vm, ports: Option<Ports>) -> Reachability {
+        let address = |vm: &Vm| self.network.address(vm.id).filter(|_| self.definition(vm).card().is_private());
+        let (is_allowed, reason, advice) = match self.decide_reach(from, to, ports) {
+            Ok(reason) => (true, reason, None),
+            Err((reason, advice)) => (false, reason, Some(advice)),
+        };
+        Reachability {
+            from: from.name.clone(),
+            from_address: address(from),
+            from_node: from.placement.map(|placement| placement.node),
+            to: to.name.clone(),
+            to_address: address(to),
+            to_node: to.placement.map(|placement| placement.node),
+            is_allowed,
+            reason,
+            advice,
+        }
+    }
+
+    fn decide_reach(&self, from: &Vm, to: &Vm, ports: Option<Ports>) -> Result<String, (String, String)> {
+        if let Some(Vm { name, .. }) = [from, to].into_iter().find(|vm| !self.definition(vm).card().is_private()) {
+            let advice = format!("stop it, and run `blixard vm set {name} --net private`");
+            return Err((format!("{name} is not in the private network"), advice));
+        }
+
+        let (client, server, name) = (self.definition(from), self.definition(to), &to.name);
+        let covers = |rule: &&Allow| rule.ports.zip(ports).is_none_or(|(open, wanted)| open.contain(&wanted));
+        let reason = match server.card().allow.iter().filter(|rule| rule.admits(&client)).find(covers) {
+            _ if from.id == to.id => format!("{name} connects to itself"),
+            _ if !server.card().isolate => format!("{name} is not isolated"),
+            Some(rule) => format!("{name} has the rule {rule}"),
+            None => {
+                let rules: Vec<String> = server.card().allow.iter().map(Allow::to_string).collect();
+                let rules = if rules.is_empty() {
+                    "it has no rules".into()
+                } else {
+                    format!("its rules: {}", rules.join(", "))
+                };
+                let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
+                let advice = format!("`blixard vm set {name} --allow {}{ports}`", from.name);
+                return Err((format!("{name} is isolated, and no rule allows it ({rules})"), advice));
+            }
+        };
+
+        let runs = |vm: &Vm| vm.observed.as_ref().is_some_and(|observed| observed.phase == Phase::Running);
+        match [from, to].into_iter().find(|vm| !runs(vm)) {
+            Some(Vm { name, .. }) => {
+                Err((format!("{reason}, but {name} does not run"), format!("see `blixard vm status {name}`")))
+            }
+            None => Ok(reason),
+        }
+    }
+}

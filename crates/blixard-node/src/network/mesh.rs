@@ -1,0 +1,230 @@
+//! Carries packets between this host's router and other nodes, whole, on QUIC streams.
+//!
+//! A node sends on a connection that it has dialled. Flows are spread over its streams, so that a lost packet delays few
+//! of them. A frame is its length and its send time, each in four bytes, then a virtio-net header and an IPv4 packet.
+//! Nothing here waits for a slow receiver: full queues drop.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use blixard_core::{EndpointId, MeshRoutes};
+use blixard_runtime::metrics::Metrics;
+use blixard_runtime::tasks;
+use blixard_transport::{Connection, Handler, Protocol, RecvStream, Transport, handler};
+use bytes::Bytes;
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt, BufReader, Interest};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::lateness::{BaseDelay, Dropper};
+use super::lock;
+use super::routes::{Flow, Routes};
+
+const FRAME_HEADER_BYTES: usize = 8;
+const VIRTIO_HEADER_BYTES: usize = 10;
+const PACKET_BYTES_MAX: usize = VIRTIO_HEADER_BYTES + u16::MAX as usize;
+/// Streams to one node: this many groups of sources, with as many streams each. A guest's flood fills only its group.
+const STREAMS_PER_GROUP: u64 = 16;
+/// Bytes that wait for one stream, and for all streams of this node.
+const STREAM_QUEUE_BYTES: usize = 512 << 10;
+const QUEUES_BYTES: usize = 64 << 20;
+/// Memory of a queued packet beside its bytes.
+const PACKET_OVERHEAD_BYTES: usize = 128;
+/// Bytes of small packets that are written at once, and read at once.
+const BATCH_BYTES: usize = 16 << 10;
+const STREAM_IDLE: Duration = Duration::from_secs(30);
+
+/// Carrier of one node's packets. Clones share their state.
+#[derive(Clone)]
+pub(super) struct Mesh(Arc<Inner>);
+
+struct Inner {
+    transport: Transport,
+    metrics: Arc<Metrics>,
+    routes: Mutex<Routes>,
+    device: RwLock<Option<Arc<AsyncFd<OwnedFd>>>>,
+    reader: Mutex<Option<JoinHandle<()>>>,
+    begun: Instant,
+}
+
+/// Queue of one stream.
+struct Queue {
+    frames: mpsc::UnboundedSender<Queued>,
+    space: Arc<Semaphore>,
+}
+
+struct Queued {
+    frame: Bytes,
+    _space: [OwnedSemaphorePermit; 2],
+}
+
+impl Mesh {
+    pub(super) fn new(transport: Transport, metrics: Arc<Metrics>) -> Self {
+        let (routes, device, reader) = Default::default();
+        Self(Arc::new(Inner { transport, metrics, routes, device, reader, begun: Instant::now() }))
+    }
+
+    pub(super) fn set_routes(&self, table: MeshRoutes) {
+        lock(&self.0.routes).table = table;
+    }
+
+    /// Begins to carry the packets of a router's device.
+    pub(super) fn attach(&self, device: OwnedFd) -> io::Result<()> {
+        let runtime = tasks::bulk();
+        let _entered = runtime.enter();
+        let device = blixard_router::devices::watch(device)?;
+        *self.0.device.write().unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
+        *lock(&self.0.reader) = Some(tokio::spawn(self.clone().read_device(device)));
+        Ok(())
+    }
+
+    /// Closes the device. Blocks until that is done.
+    pub(super) fn detach(&self) {
+        *self.0.device.write().unwrap_or_else(PoisonError::into_inner) = None;
+        if let Some(reader) = lock(&self.0.reader).take() {
+            reader.abort();
+            let _ = futures::executor::block_on(reader);
+        }
+    }
+
+    pub(super) fn handler(&self) -> Handler {
+        let mesh = self.clone();
+        handler(move |connection| mesh.clone().serve(connection))
+    }
+
+    fn now_ms(&self) -> u32 {
+        self.0.begun.elapsed().as_millis() as u32
+    }
+
+    fn count_drop(&self, reason: &'static str) {
+        self.0.metrics.guest_packets_dropped.get_or_create(&[("reason", reason.into())]).inc();
+    }
+
+    async fn read_device(self, device: Arc<AsyncFd<OwnedFd>>) {
+        let (hasher, space) = (RandomState::new(), Arc::new(Semaphore::new(QUEUES_BYTES)));
+        let (mut queues, mut writers) = (HashMap::<(EndpointId, u64), Queue>::new(), JoinSet::new());
+        let mut buffer = vec![0; FRAME_HEADER_BYTES + PACKET_BYTES_MAX];
+        loop {
+            let read = |device: &OwnedFd| Ok(nix::unistd::read(device, &mut buffer[FRAME_HEADER_BYTES..])?);
+            let Ok(length) = device.async_io(Interest::READABLE, read).await else { return };
+            buffer[..4].copy_from_slice(&(length as u32).to_be_bytes());
+            buffer[4..8].copy_from_slice(&self.now_ms().to_be_bytes());
+            let frame = &buffer[..FRAME_HEADER_BYTES + length];
+            let Some(flow) = frame.get(FRAME_HEADER_BYTES + VIRTIO_HEADER_BYTES..).and_then(Flow::of) else { continue };
+
+            let receivers = lock(&self.0.routes).receivers(flow);
+            if receivers.is_empty() {
+                self.count_drop("no_route");
+            }
+            let stream = hasher.hash_one(flow.source) % STREAMS_PER_GROUP * STREAMS_PER_GROUP
+                + hasher.hash_one(flow) % STREAMS_PER_GROUP;
+            for node in receivers {
+                if queues.get(&(node, stream)).is_none_or(|queue| queue.frames.is_closed()) {
+                    while let Some(Ok(ended)) = writers.try_join_next() {
+                        if queues.get(&ended).is_some_and(|queue| queue.frames.is_closed()) {
+                            queues.remove(&ended);
+                        }
+                    }
+                    let ((frames, queued), mesh) = (mpsc::unbounded_channel(), self.clone());
+                    queues
+                        .insert((node, stream), Queue { frames, space: Arc::new(Semaphore::new(STREAM_QUEUE_BYTES)) });
+                    writers.spawn(async move {
+                        if mesh.write_stream(node, queued).await.is_err() {
+                            mesh.count_drop("unreachable");
+                        }
+                        (node, stream)
+                    });
+                }
+                if queues[&(node, stream)].push(frame, &space).is_none() {
+                    self.count_drop("queue_full");
+                }
+            }
+        }
+    }
+
+    /// Sends the frames of a queue until it is idle. After a failure, the next packet starts another stream.
+    async fn write_stream(&self, node: EndpointId, mut queue: mpsc::UnboundedReceiver<Queued>) -> anyhow::Result<()> {
+        let (mut stream, _) = self.0.transport.connect(node, Protocol::Guests).await?.open_bi().await?;
+        loop {
+            let first = match tokio::time::timeout(STREAM_IDLE, queue.recv()).await {
+                Ok(Some(first)) => first,
+                Ok(None) => return Ok(stream.finish()?),
+                Err(_) => {
+                    queue.close();
+                    continue;
+                }
+            };
+            let mut frames = first.frame.clone();
+            if frames.len() < BATCH_BYTES && !queue.is_empty() {
+                let mut batch = frames.to_vec();
+                while let Some(next) = (batch.len() < BATCH_BYTES).then(|| queue.try_recv().ok()).flatten() {
+                    batch.extend_from_slice(&next.frame);
+                }
+                frames = batch.into();
+            }
+            self.0.metrics.guest_sent_bytes.inc_by(frames.len() as u64);
+            stream.write_chunk(frames).await?;
+        }
+    }
+
+    async fn serve(self, connection: Connection) {
+        let (base, mut readers) = (Arc::new(Mutex::new(BaseDelay::default())), JoinSet::new());
+        while let Ok((_, stream)) = connection.accept_bi().await {
+            while readers.try_join_next().is_some() {}
+            readers.spawn(self.clone().read_stream(connection.clone(), stream, base.clone()));
+        }
+    }
+
+    async fn read_stream(
+        self,
+        connection: Connection,
+        stream: RecvStream,
+        base: Arc<Mutex<BaseDelay>>,
+    ) -> io::Result<()> {
+        let node = EndpointId(*connection.remote_id().as_bytes());
+        let (mut stream, mut dropper) = (BufReader::with_capacity(BATCH_BYTES, stream), Dropper::default());
+        let mut buffer = Vec::new();
+        loop {
+            let (length, sent_ms) = (stream.read_u32().await? as usize, stream.read_u32().await?);
+            if !(VIRTIO_HEADER_BYTES..=PACKET_BYTES_MAX).contains(&length) {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            buffer.resize(buffer.len().max(length), 0);
+            let packet = &mut buffer[..length];
+            stream.read_exact(packet).await?;
+            self.0.metrics.guest_received_bytes.inc_by((FRAME_HEADER_BYTES + length) as u64);
+
+            let now_ms = self.now_ms();
+            let lateness_ms = lock(&base).lateness_ms(sent_ms, now_ms);
+            if !Flow::of(&packet[VIRTIO_HEADER_BYTES..]).is_some_and(|flow| lock(&self.0.routes).accept(node, flow)) {
+                self.count_drop("refused");
+            } else if dropper.drops(lateness_ms, now_ms, || round_trip(&connection)) {
+                self.count_drop("late");
+            } else {
+                let device = self.0.device.read().unwrap_or_else(PoisonError::into_inner);
+                if device.as_ref().is_none_or(|device| nix::unistd::write(device.get_ref(), packet).is_err()) {
+                    self.count_drop("no_router");
+                }
+            }
+        }
+    }
+}
+
+impl Queue {
+    fn push(&self, frame: &[u8], all: &Arc<Semaphore>) -> Option<()> {
+        let take = |space: &Arc<Semaphore>| {
+            space.clone().try_acquire_many_owned((frame.len() + PACKET_OVERHEAD_BYTES) as u32).ok()
+        };
+        let space = [take(&self.space)?, take(all)?];
+        self.frames.send(Queued { frame: Bytes::copy_from_slice(frame), _space: space }).ok()
+    }
+}
+
+fn round_trip(connection: &Connection) -> Duration {
+    connection.paths().iter().find(|path| path.is_selected()).map(|path| path.rtt()).unwrap_or_default()
+}

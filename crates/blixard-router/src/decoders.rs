@@ -1,0 +1,26 @@
+//! All decoders of guests' packets, for fuzzing. Each returns what the router would send back.
+
+use blixard_core::{Outbound, RouterConfig, Subnet};
+
+use crate::dns::{self, Decision};
+use crate::packet::Packet;
+
+/// Decodes a DHCP request.
+pub fn dhcp(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let subnet = Subnet::default();
+    crate::dhcp::reply(bytes, subnet, subnet.address(2)).ok_or_else(|| "no request".to_owned())
+}
+
+/// Decodes a DNS query.
+pub fn dns(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    match dns::decide(&RouterConfig::sample(Subnet::default()), Outbound::All, bytes) {
+        Some(Decision::Answer(answer) | Decision::Forward(answer)) => Ok(answer),
+        None => Err("no query".to_owned()),
+    }
+}
+
+/// Decodes an IP packet.
+pub fn packet(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let packet = Packet::parse(bytes).ok_or("no packet")?;
+    packet.reset().or_else(|| packet.echo_reply()).or_else(|| packet.unreachable()).ok_or_else(|| "no reply".to_owned())
+}

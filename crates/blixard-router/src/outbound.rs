@@ -1,0 +1,221 @@
+//! Carries connections of guests to the outside, through sockets of the host.
+//!
+//! The first SYN of a connection arrives on the device `out`, and waits there while the host connects. So a closed port
+//! refuses the guest as it would refuse any client. After a success the SYN is written back, and the rules pass it to a
+//! transparent listener. UDP goes to such sockets at once.
+
+use std::collections::HashMap;
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use blixard_core::Protocol;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::packet::Packet;
+use crate::relay::{self, UDP_IDLE};
+use crate::router::{Guest, Router, lock};
+use crate::{devices, sockets};
+
+/// Port of the transparent listeners, on the loopback addresses.
+pub(crate) const PROXY_PORT: u16 = 1;
+/// Time limit of the host's attempt to connect. A guest that repeats its SYN afterwards starts another one.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for the guest to complete its handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+const PACKET_BYTES_MAX: usize = 1500;
+
+/// The guest's end of a connection, and its destination.
+type Ends = (SocketAddr, SocketAddr);
+
+pub(crate) struct Outbound {
+    router: Arc<Router>,
+    device: Arc<AsyncFd<OwnedFd>>,
+    /// Connections that are being opened, each with the receiver of the guest's stream once the host has connected.
+    opening: Mutex<HashMap<Ends, Option<oneshot::Sender<TcpStream>>>>,
+}
+
+impl Outbound {
+    /// Starts the tasks for TCP and ping, with a listener on each of these loopback addresses.
+    pub(crate) fn start(router: Arc<Router>, device: OwnedFd, loopbacks: &[IpAddr]) -> io::Result<()> {
+        let outbound = Arc::new(Self { router, device: devices::watch(device)?, opening: Mutex::default() });
+        for address in loopbacks {
+            let socket = sockets::transparent(SocketAddr::new(*address, PROXY_PORT), Protocol::Tcp, None)?;
+            tokio::spawn(outbound.clone().accept(sockets::listener(socket)?));
+        }
+        tokio::spawn(outbound.read_packets());
+        Ok(())
+    }
+
+    async fn read_packets(self: Arc<Self>) {
+        let mut buffer = [0; PACKET_BYTES_MAX];
+        loop {
+            let read = self.device.async_io(Interest::READABLE, |device| Ok(rustix::io::read(device, &mut buffer)?));
+            let Ok(length) = read.await else { return };
+            let Some(packet) = Packet::parse(&buffer[..length]) else { continue };
+            let Some(guest) = self.router.guest(packet.source) else { continue };
+            let Ok(permit) = guest.sockets.clone().try_acquire_owned() else {
+                self.write(packet.reset());
+                continue;
+            };
+
+            let (this, bytes) = (self.clone(), buffer[..length].to_vec());
+            if let Some(ends) = packet.opened_connection() {
+                // The guest repeats its SYN while the host connects.
+                if !lock(&self.opening).contains_key(&ends) {
+                    lock(&self.opening).insert(ends, None);
+                    tokio::spawn(async move { (this.carry(guest, ends, bytes).await, permit) });
+                }
+            } else if packet.echo_request().is_some() {
+                tokio::spawn(async move { (timeout(PING_TIMEOUT, this.ping(guest, bytes)).await, permit) });
+            }
+        }
+    }
+
+    fn write(&self, packet: Option<Vec<u8>>) {
+        // The guest repeats a packet that gets no answer.
+        let _ = packet.map(|packet| rustix::io::write(self.device.get_ref(), &packet));
+    }
+
+    async fn carry(&self, guest: Guest, ends: Ends, syn: Vec<u8>) {
+        let opened = self.open(&guest, ends, syn).await;
+        lock(&self.opening).remove(&ends);
+        if let Some((inside, outside)) = opened {
+            tokio::select! { _ = relay::tcp(inside, outside) => {}, () = guest.loses(ends.1.ip()) => {} }
+        }
+    }
+
+    async fn open(&self, guest: &Guest, ends: Ends, syn: Vec<u8>) -> Option<(TcpStream, TcpStream)> {
+        let connect = async {
+            let (socket, to) = self.router.host_socket(guest, ends.1, Some(Protocol::Tcp)).await?;
+            sockets::connect(socket, to).await
+        };
+        let outside = match timeout(CONNECT_TIMEOUT, connect).await.ok()? {
+            Ok(outside) => outside,
+            Err(error) => {
+                let (syn, is_refused) = (Packet::parse(&syn)?, error.kind() == io::ErrorKind::ConnectionRefused);
+                self.write(if is_refused { syn.reset() } else { syn.unreachable() });
+                return None;
+            }
+        };
+
+        let (sender, inside) = oneshot::channel();
+        lock(&self.opening).insert(ends, Some(sender));
+        self.write(Some(syn));
+        Some((timeout(HANDSHAKE_TIMEOUT, inside).await.ok()?.ok()?, outside))
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            let (stream, guest) = sockets::accept(&listener).await;
+            let Ok(destination) = stream.local_addr() else { continue };
+            let ends = (plain(guest), plain(destination));
+            // A stream that is too late is closed.
+            let _ = lock(&self.opening).get_mut(&ends).and_then(Option::take).map(|sender| sender.send(stream));
+        }
+    }
+
+    /// Pings the destination from the host. Hosts allow that in `net.ipv4.ping_group_range`.
+    async fn ping(&self, guest: Guest, request: Vec<u8>) -> Option<()> {
+        let packet = Packet::parse(&request)?;
+        let reply = async {
+            let (socket, to) = self.router.host_socket(&guest, SocketAddr::new(packet.destination, 0), None).await?;
+            let socket = sockets::connected_udp(socket, to)?;
+            socket.send(packet.echo_request().unwrap_or_default()).await?;
+            relay::receive(&socket, |_, _| ()).await
+        };
+        self.write(if reply.await.is_ok() { packet.echo_reply() } else { packet.unreachable() });
+        Some(())
+    }
+}
+
+/// Removes the flow label and the scope, so that equal ends compare equal.
+fn plain(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip(), address.port())
+}
+
+/// Creates the socket that gets the first datagrams of a guest's flows.
+pub(crate) fn udp_listener(loopback: IpAddr, tap: &str) -> io::Result<UdpSocket> {
+    let socket = sockets::transparent(SocketAddr::new(loopback, PROXY_PORT), Protocol::Udp, Some(tap))?;
+    match loopback {
+        IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4OrigDstAddr, &true)?,
+        IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6OrigDstAddr, &true)?,
+    }
+    UdpSocket::from_std(socket.into())
+}
+
+/// Opens the UDP flows of a guest. Later datagrams of a flow arrive on its own socket. Never returns.
+pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: Guest) {
+    let mut flows: HashMap<Ends, Weak<UdpSocket>> = HashMap::new();
+    let mut buffer = vec![0; u16::MAX.into()];
+    loop {
+        let received = listener.async_io(Interest::READABLE, || receive_with_ends(&listener, &mut buffer)).await;
+        let Ok((length, ends)) = received else { continue };
+        let known = flows.get(&ends).and_then(Weak::upgrade);
+        let Some(outside) = (if known.is_some() { known } else { open_flow(&router, &guest, ends).await }) else {
+            continue;
+        };
+        relay::send(&outside, &buffer[..length]);
+
+        // The list is cleaned before it grows.
+        if flows.len() == flows.capacity() {
+            flows.retain(|_, flow| flow.strong_count() > 0);
+            flows.reserve(flows.len());
+        }
+        flows.insert(ends, Arc::downgrade(&outside));
+    }
+}
+
+fn receive_with_ends(listener: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Ends)> {
+    let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(nix::libc::sockaddr_in6));
+    let message = recvmsg::<SockaddrStorage>(listener.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
+    let destination = message.cmsgs()?.find_map(|control| match control {
+        ControlMessageOwned::Ipv4OrigDstAddr(to) => {
+            Some(SocketAddrV4::from(nix::sys::socket::SockaddrIn::from(to)).into())
+        }
+        ControlMessageOwned::Ipv6OrigDstAddr(to) => {
+            Some(SocketAddrV6::from(nix::sys::socket::SockaddrIn6::from(to)).into())
+        }
+        _ => None,
+    });
+    let source = message.address.and_then(|from| {
+        let v4 = from.as_sockaddr_in().map(|from| SocketAddrV4::from(*from).into());
+        v4.or(from.as_sockaddr_in6().map(|from| SocketAddrV6::from(*from).into()))
+    });
+    let ends = source.map(plain).zip(destination.map(plain)).ok_or(io::ErrorKind::InvalidData)?;
+    Ok((message.bytes, ends))
+}
+
+/// Starts the task of a flow, and returns its socket on the host.
+async fn open_flow(router: &Arc<Router>, guest: &Guest, (source, destination): Ends) -> Option<Arc<UdpSocket>> {
+    let permit = guest.sockets.clone().try_acquire_owned().ok()?;
+    let (socket, to) = router.host_socket(guest, destination, Some(Protocol::Udp)).await.ok()?;
+    let outside = Arc::new(sockets::connected_udp(socket, to).ok()?);
+    let inside = sockets::transparent(destination, Protocol::Udp, Some(&guest.tap)).ok()?;
+    let inside = sockets::connected_udp(inside, source).ok()?;
+
+    let (guest, result) = (guest.clone(), outside.clone());
+    tokio::spawn(async move {
+        // Before the socket was connected, it may have got datagrams of another flow.
+        let send_out = |datagram: &[u8], from| (plain(from) == source).then(|| relay::send(&outside, datagram));
+        let copy_one = async || {
+            tokio::select! {
+                sent = relay::receive(&inside, send_out) => sent.map(drop),
+                sent = relay::receive(&outside, |datagram, _| relay::send(&inside, datagram)) => sent,
+            }
+        };
+        // An error says that one of the two ports is closed.
+        let copy = async { while let Ok(Ok(())) = timeout(UDP_IDLE, copy_one()).await {} };
+        tokio::select! { () = copy => {}, () = guest.loses(destination.ip()) => {} }
+        drop(permit);
+    });
+    Some(result)
+}

@@ -1,0 +1,146 @@
+//! Carries connections from published ports to their guests, on any host. A guest sees the address of the client.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use blixard_core::{ListenedPort, Protocol};
+use socket2::{SockRef, Socket};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::timeout;
+
+use crate::destinations::HOST_IN_GUEST;
+use crate::relay::{self, UDP_IDLE};
+use crate::router::{Router, lock};
+use crate::sockets;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idle time after which a tunnel's guest is probed, and the time between probes. A killed guest sends no reset.
+const TUNNEL_PROBE: Duration = Duration::from_secs(1);
+
+/// Tasks of the ports that have a socket.
+#[derive(Default)]
+pub(crate) struct Listeners(BTreeMap<ListenedPort, JoinHandle<()>>);
+
+impl Listeners {
+    /// Closes all ports but these, whose connections stay open. Returns those that need a socket. Blocks.
+    pub(crate) fn retain(&mut self, wanted: &[ListenedPort]) -> Vec<ListenedPort> {
+        for (_, task) in self.0.extract_if(.., |port, _| !wanted.contains(port)) {
+            // The node may bind the same port next.
+            task.abort();
+            let _ = tokio::runtime::Handle::current().block_on(task);
+        }
+        wanted.iter().filter(|port| !self.0.contains_key(port)).copied().collect()
+    }
+
+    /// Serves a port on a socket that the node has bound.
+    pub(crate) fn add(&mut self, router: &Arc<Router>, listened: ListenedPort, socket: OwnedFd) -> io::Result<()> {
+        let port = listened.port;
+        let (socket, guest) = (Socket::from(socket), SocketAddr::new(listened.guest.into(), port.guest_port));
+        socket.set_nonblocking(true)?;
+        let task = match port.protocol {
+            Protocol::Tcp => tokio::spawn(serve_tcp(sockets::listener(socket)?, router.clone(), guest)),
+            Protocol::Udp => tokio::spawn(serve_udp(UdpSocket::from_std(socket.into())?, router.clone(), guest)),
+        };
+        self.0.insert(listened, task).inspect(JoinHandle::abort);
+        Ok(())
+    }
+}
+
+/// Creates a socket with the address that a guest sees for a client.
+fn socket_for(router: &Router, client: SocketAddr, protocol: Protocol) -> io::Result<Socket> {
+    let is_usable = |ip: Ipv4Addr| !ip.is_loopback() && !router.setup().config.subnet.contains(ip);
+    let source = match client.ip().to_canonical() {
+        IpAddr::V4(ip) if is_usable(ip) => ip,
+        _ => HOST_IN_GUEST,
+    };
+    sockets::transparent(SocketAddr::new(source.into(), 0), protocol, None)
+}
+
+/// Begins the connection of a tunnel, without waiting for the guest.
+pub(crate) fn tunnel(guest: SocketAddr) -> io::Result<OwnedFd> {
+    let socket = sockets::transparent(SocketAddr::new(HOST_IN_GUEST.into(), 0), Protocol::Tcp, None)?;
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(&sockets::keep_alive(TUNNEL_PROBE, TUNNEL_PROBE))?;
+    match socket.connect(&guest.into()) {
+        Err(error) if error.raw_os_error() != Some(nix::libc::EINPROGRESS) => Err(error),
+        _ => socket.set_nonblocking(false).map(|()| socket.into()),
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest: SocketAddr) {
+    let slots = Arc::new(Semaphore::new(router.sockets_max));
+    loop {
+        let (client, address) = sockets::accept(&listener).await;
+        // Each failure resets the client.
+        let _ = SockRef::from(&client).set_linger(Some(Duration::ZERO));
+        let (Ok(permit), router) = (slots.clone().try_acquire_owned(), router.clone()) else { continue };
+        tokio::spawn(async move {
+            let carry = async {
+                let socket = socket_for(&router, address, Protocol::Tcp)?;
+                relay::tcp(client, timeout(CONNECT_TIMEOUT, sockets::connect(socket, guest)).await??).await
+            };
+            // The end of a guest on this host ends its connections at once.
+            let local = router.guest(guest.ip());
+            let ended = async {
+                let Some(mut rule) = local.map(|local| local.rule) else { return std::future::pending().await };
+                while rule.changed().await.is_ok() {}
+            };
+            tokio::select! { _ = carry => {}, () = ended => {} }
+            drop(permit);
+        });
+    }
+}
+
+/// Flow of one client to a published UDP port.
+struct Flow {
+    inside: UdpSocket,
+    last_used: Mutex<Instant>,
+}
+
+async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: SocketAddr) {
+    let listener = Arc::new(listener);
+    let (mut flows, mut replies) = (HashMap::<SocketAddr, Arc<Flow>>::new(), JoinSet::new());
+    loop {
+        let forward = |datagram: &[u8], client| {
+            let new = if flows.contains_key(&client) || flows.len() >= router.sockets_max {
+                None
+            } else {
+                let inside = sockets::connected_udp(socket_for(&router, client, Protocol::Udp).ok()?, guest).ok()?;
+                Some(Arc::new(Flow { inside, last_used: Mutex::new(Instant::now()) }))
+            };
+            let flow = new.as_ref().or(flows.get(&client))?;
+            relay::send(&flow.inside, datagram);
+            *lock(&flow.last_used) = Instant::now();
+            Some((client, new?))
+        };
+        tokio::select! {
+            received = relay::receive(&listener, forward) => {
+                if let Ok(Some((client, flow))) = received {
+                    flows.insert(client, flow.clone());
+                    replies.spawn(send_replies(flow, listener.clone(), client));
+                }
+            }
+            Some(Ok(client)) = replies.join_next() => drop(flows.remove(&client)),
+        }
+    }
+}
+
+/// Passes a guest's replies on until the flow is idle. Returns the client.
+async fn send_replies(flow: Arc<Flow>, listener: Arc<UdpSocket>, client: SocketAddr) -> SocketAddr {
+    let reply = |datagram: &[u8], _| {
+        // A full queue drops it.
+        let _ = SockRef::from(&listener).send_to(datagram, &client.into());
+        *lock(&flow.last_used) = Instant::now();
+    };
+    loop {
+        let idle = lock(&flow.last_used).elapsed();
+        let Some(left) = UDP_IDLE.checked_sub(idle) else { return client };
+        let _ = timeout(left, relay::receive(&flow.inside, reply)).await;
+    }
+}

@@ -1,0 +1,124 @@
+//! State that the tasks of a router share.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_core::{Outbound, Protocol};
+use socket2::{Socket, Type};
+use tokio::sync::{Semaphore, watch};
+
+use crate::control::Setup;
+use crate::namespace::HostThread;
+use crate::{advertisements, destinations, sockets};
+
+/// Time for which the list of the host's addresses is reused.
+const ADDRESSES_MAX_AGE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Router {
+    pub(crate) host: HostThread,
+    /// Sockets of the host that one guest, or one published port, may use.
+    pub(crate) sockets_max: usize,
+    setup: Mutex<Arc<Setup>>,
+    guests: Mutex<BTreeMap<Ipv4Addr, Guest>>,
+    host_addresses: Mutex<Option<(Instant, Vec<IpAddr>)>>,
+}
+
+/// Guest whose tap is up.
+#[derive(Clone)]
+pub(crate) struct Guest {
+    pub(crate) tap: Arc<str>,
+    /// The sender ends with the tap.
+    pub(crate) rule: watch::Receiver<Outbound>,
+    pub(crate) sockets: Arc<Semaphore>,
+}
+
+impl Guest {
+    pub(crate) fn outbound(&self) -> Outbound {
+        *self.rule.borrow()
+    }
+
+    /// Waits until the guest has ended, or may no longer reach an address.
+    pub(crate) async fn loses(&self, address: IpAddr) {
+        let _ = self.rule.clone().wait_for(|rule| !destinations::permits(*rule, address)).await;
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Router {
+    pub(crate) fn new(host: HostThread, sockets_max: usize) -> Self {
+        Self { host, sockets_max, setup: Mutex::default(), guests: Mutex::default(), host_addresses: Mutex::default() }
+    }
+
+    pub(crate) fn setup(&self) -> Arc<Setup> {
+        lock(&self.setup).clone()
+    }
+
+    pub(crate) fn set_setup(&self, setup: Setup) {
+        *lock(&self.setup) = Arc::new(setup);
+    }
+
+    pub(crate) fn guests(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, Guest>> {
+        lock(&self.guests)
+    }
+
+    /// Returns the guest that has sent a packet. The rules have checked its source.
+    pub(crate) fn guest(&self, source: IpAddr) -> Option<Guest> {
+        let address = match source {
+            IpAddr::V4(address) => address,
+            IpAddr::V6(address) => advertisements::guest_of(address),
+        };
+        self.guests().get(&address).cloned()
+    }
+
+    /// Returns a socket of the host for a guest, and the address to connect it to. Without a protocol, it is for a ping.
+    ///
+    /// # Errors
+    /// `ConnectionRefused` for a destination that the guest may not reach.
+    pub(crate) async fn host_socket(
+        self: &Arc<Self>,
+        guest: &Guest,
+        wanted: SocketAddr,
+        protocol: Option<Protocol>,
+    ) -> io::Result<(Socket, SocketAddr)> {
+        let (router, outbound) = (self.clone(), guest.outbound());
+        let create = move || {
+            let is_own = |address| router.is_host_address(address).unwrap_or(true);
+            let to = destinations::resolve(&router.setup(), outbound, (wanted, protocol), is_own);
+            let to = to.ok_or(io::ErrorKind::ConnectionRefused)?;
+            let icmp = if to.is_ipv4() { socket2::Protocol::ICMPV4 } else { socket2::Protocol::ICMPV6 };
+            let socket = match protocol {
+                Some(protocol) => sockets::new(to.ip(), protocol)?,
+                None => Socket::new(sockets::domain(to.ip()), Type::DGRAM.nonblocking(), Some(icmp))?,
+            };
+            Ok((socket, to))
+        };
+        self.host.run(create).await
+    }
+
+    /// Returns true if the host would deliver packets for an address to itself. Only the host's thread may call this.
+    fn is_host_address(&self, address: IpAddr) -> io::Result<bool> {
+        // This sends nothing. It finds new addresses and local routes, but not further addresses of a subnet.
+        let probe = sockets::new(address, Protocol::Udp)?;
+        if probe.connect(&SocketAddr::new(address, 9).into()).is_ok()
+            && probe.local_addr()?.as_socket().is_some_and(|source| source.ip() == address)
+        {
+            return Ok(true);
+        }
+
+        let mut known = lock(&self.host_addresses);
+        if known.as_ref().is_none_or(|(at, _)| at.elapsed() > ADDRESSES_MAX_AGE) {
+            let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
+                let address = interface.address?;
+                address.as_sockaddr_in().map(|it| it.ip().into()).or(address.as_sockaddr_in6().map(|it| it.ip().into()))
+            });
+            *known = Some((Instant::now(), addresses.collect()));
+        }
+        Ok(known.as_ref().is_some_and(|(_, addresses)| addresses.contains(&address)))
+    }
+}
