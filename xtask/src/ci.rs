@@ -130,6 +130,12 @@ const STAGES: &[&[Step]] = &[
         depth: Depth::Deep,
     }],
     &[Step {
+        name: "networks",
+        run: |_, _| scenarios::networks(),
+        advice: "run `cargo xtask networks`; it shows the check that fails, and the last lines of the guest",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "ansible",
         run: |_, _| scenarios::ansible(),
         advice: "run `cargo xtask ansible`; it shows the output of Ansible, and the last lines of each guest",

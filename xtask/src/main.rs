@@ -85,6 +85,8 @@ enum Task {
     Boot,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
     Access,
+    /// Build a Debian cloud image from packages, and test its cards in a LAN. Needs root.
+    Networks,
     /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
     Ansible,
     /// Test snapshots and backups with killed processes, full disks and an S3 server. Needs root.
@@ -136,6 +138,7 @@ fn main() -> ExitCode {
         Task::Grafana => grafana::run(),
         Task::Boot => scenarios::boot(),
         Task::Access => scenarios::access(),
+        Task::Networks => scenarios::networks(),
         Task::Ansible => scenarios::ansible(),
         Task::Backups => scenarios::backups(),
         Task::Replicas => scenarios::replicas(),

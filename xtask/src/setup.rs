@@ -84,6 +84,12 @@ pub enum Tool {
     Restic,
     /// See [`Tool::Restic`].
     Borg,
+    /// `pasta` of passt, and `wireguard-go` with `wg`: comparators of the benchmark `guest-net`.
+    Pasta,
+    /// See [`Tool::Pasta`].
+    WireguardGo,
+    /// See [`Tool::Pasta`].
+    Wg,
 }
 
 /// Tools for the task `guest`.
@@ -130,6 +136,8 @@ pub const SCENARIOS: &[Tool] =
 pub const ANSIBLE: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Ansible];
 /// Tools for the benchmark `backup`.
 pub const BACKUP_COMPARATORS: &[Tool] = &[Tool::Restic, Tool::Borg];
+/// Tools for the benchmark `guest-net`.
+pub const NETWORK_COMPARATORS: &[Tool] = &[Tool::Pasta, Tool::WireguardGo, Tool::Wg];
 /// Tools for the tasks `backups` and `replicas`.
 pub const BACKUPS: &[Tool] = &[Tool::Qemu, Tool::Nft, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Zstd, Tool::Age];
 /// Tools for the task `tutorial`.
@@ -178,6 +186,9 @@ impl Tool {
             Self::Age => "age",
             Self::Restic => "restic",
             Self::Borg => "borg",
+            Self::Pasta => "pasta",
+            Self::WireguardGo => "wireguard-go",
+            Self::Wg => "wg",
         }
     }
 
@@ -213,6 +224,10 @@ impl Tool {
             (Self::Zip, _) => "zip",
             (Self::Age, _) => "age",
             (Self::Restic, _) => "restic",
+            (Self::Pasta, _) => "passt",
+            (Self::WireguardGo, Fedora | Arch) => return None,
+            (Self::WireguardGo, _) => "wireguard-go",
+            (Self::Wg, _) => "wireguard-tools",
             (Self::Borg, Arch) => "borg",
             (Self::Borg, _) => "borgbackup",
             (Self::Ssh, Debian | Ubuntu | Alpine) => "openssh-client",

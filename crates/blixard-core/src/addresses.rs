@@ -1,4 +1,4 @@
-//! Addresses of VMs in the private network.
+//! Addresses of VMs and clients in the private network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::VmId;
+use crate::{EndpointId, NodeId, VmId};
 
 /// Numbers of guests in the subnet. The gateway has the number 1.
 const HOSTS: RangeInclusive<u16> = 2..=0xfffe;
@@ -49,6 +49,21 @@ pub struct PrivateNetwork {
     hosts: BTreeMap<VmId, u16>,
     /// Last number that was assigned. The search continues after it, so that freed addresses are reused last.
     last: u16,
+    /// Clients that have ever connected, until their access is revoked.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    clients: BTreeMap<EndpointId, ConnectedClient>,
+}
+
+/// Place of a client, such as a laptop, in the private network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ConnectedClient {
+    /// Its address.
+    pub address: Ipv4Addr,
+    /// Node that carries its packets.
+    pub node: NodeId,
+    /// Number of its last connection, which has ended all earlier ones.
+    pub session: u32,
 }
 
 impl PrivateNetwork {
@@ -60,6 +75,28 @@ impl PrivateNetwork {
     /// Returns the address of a VM. It keeps one that it has had in the private network until its deletion.
     pub fn address(&self, vm: VmId) -> Option<Ipv4Addr> {
         Some(self.subnet?.address(*self.hosts.get(&vm)?))
+    }
+
+    /// Returns the clients that have an address.
+    pub fn clients(&self) -> &BTreeMap<EndpointId, ConnectedClient> {
+        &self.clients
+    }
+
+    /// Places a client on a node. It keeps an address that it has. Returns none if no address is free.
+    pub(crate) fn connect(&mut self, key: EndpointId, node: NodeId, session: u32, subnet: Subnet) -> Option<()> {
+        let address = match self.clients.get(&key) {
+            Some(known) => known.address,
+            None => {
+                self.last = self.next_free()?;
+                self.subnet.get_or_insert(subnet).address(self.last)
+            }
+        };
+        self.clients.insert(key, ConnectedClient { address, node, session });
+        Some(())
+    }
+
+    pub(crate) fn disconnect(&mut self, key: EndpointId) {
+        self.clients.remove(&key);
     }
 
     pub(crate) fn release(&mut self, vm: VmId) {
@@ -79,7 +116,8 @@ impl PrivateNetwork {
     }
 
     pub(crate) fn next_free(&self) -> Option<u16> {
-        let taken: BTreeSet<u16> = self.hosts.values().copied().collect();
+        let of_clients = self.clients.values().map(|client| client.address.to_bits() as u16);
+        let taken: BTreeSet<u16> = self.hosts.values().copied().chain(of_clients).collect();
         let later = self.last.saturating_add(1).max(*HOSTS.start())..=*HOSTS.end();
         // Some programs take an address that ends in 0 or 255 for that of a network.
         later.chain(HOSTS).find(|host| !matches!(host & 0xff, 0 | 0xff) && !taken.contains(host))

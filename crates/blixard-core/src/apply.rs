@@ -17,6 +17,7 @@ mod history;
 mod images;
 mod level;
 mod logins;
+mod networks;
 mod nodes;
 mod notifications;
 mod points;
@@ -198,6 +199,13 @@ impl State {
                 }
                 self.change_availability(change, at)
             }
+            Change::DefineLan(lan) => self.define_lan(lan),
+            Change::DeleteLan(name) => self.delete_lan(name),
+            Change::ReportNetworks { node, networks } => {
+                check_reporter(by, *node)?;
+                self.report_networks(*node, networks)
+            }
+            Change::ConnectClient { node, session } => self.connect_client(by, *node, *session),
         }
     }
 

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Actor, AuditOperation, AvailabilityChange, BackupTarget, BootMode, BootRecord, Client, ClusterId, ContentHash,
     DefineVm, Difference, DiskId, DocumentsSecret, EndpointId, Failover, FeatureLevel, GuestReport, Image, ImageId,
-    Job, JobResult, LogPosition, LoginSecret, Node, NodeId, Note, Observed, PointId, PointVolume, PrefetchReason,
-    Recipient, RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash, Settings, StorageReport,
-    TargetName, Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
+    Job, JobResult, LanDefinition, LanName, LogPosition, LoginSecret, Network, Node, NodeId, Note, Observed, PointId,
+    PointVolume, PrefetchReason, Recipient, RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash,
+    Settings, StorageReport, TargetName, Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
 };
 
 /// Identity of a request.
@@ -379,6 +379,24 @@ pub enum Change {
     },
     /// Changes a lease or the protection of a VM, or moves a VM from a fenced node.
     Availability(AvailabilityChange),
+    /// Creates a LAN, or changes one that no VM uses.
+    DefineLan(LanDefinition),
+    /// Deletes a LAN that no VM uses.
+    DeleteLan(LanName),
+    /// Reports all networks that a node can give to guests.
+    ReportNetworks {
+        /// The node that reports.
+        node: NodeId,
+        /// The networks.
+        networks: BTreeSet<Network>,
+    },
+    /// Gives the client that asks an address in the private network, and routes it to a node.
+    ConnectClient {
+        /// The node.
+        node: NodeId,
+        /// Number that the client has chosen for this connection.
+        session: u32,
+    },
 }
 
 impl Change {

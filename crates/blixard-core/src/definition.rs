@@ -8,6 +8,7 @@ mod backup;
 mod card;
 pub(crate) mod check;
 mod compare;
+mod lan_address;
 mod record;
 mod released;
 mod rpo;
@@ -21,12 +22,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
 use crate::{
-    BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, NodeId, PublishedPort, RestartPolicy, Revision,
-    Strategy, VmId, VmName, VolumeName, limits,
+    BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, LanName, NodeId, PublishedPort, RestartPolicy,
+    Revision, Strategy, VmId, VmName, VolumeName, limits,
 };
 pub use backup::{BackupPolicy, Retention, Schedule};
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::{Applies, Difference};
+pub use lan_address::{LanAddress, MacAddress};
 pub use record::Definitions;
 pub(crate) use record::{Fields, Record, Stored};
 pub use rpo::Rpo;
@@ -60,7 +62,8 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = limits::DISKS_MAX))]
     pub disks: Vec<DiskDefinition>,
-    /// Network cards of the VM; exactly one.
+    /// Network cards of the VM. One is in the network `private` or `user`, and is added at the end if it is missing. The
+    /// others are in LANs.
     #[serde(default = "default_cards", skip_serializing_if = "are_default_cards")]
     #[schemars(length(min = 1, max = limits::NETWORK_CARDS_MAX))]
     pub network_cards: Vec<CardDefinition>,
@@ -260,7 +263,9 @@ impl VmDefinition {
         let mut clone =
             Self { name, placement: PlacementRules::default(), protect: false, backup: None, ..self.clone() };
         (clone.volumes, clone.replicas, clone.ha) = (Vec::new(), 0, false);
-        clone.network_cards.iter_mut().for_each(|card| card.publish.clear());
+        for card in &mut clone.network_cards {
+            (card.publish, card.ip, card.gateway, card.mac) = (Vec::new(), None, None, None);
+        }
         clone.labels.retain(|key, _| !key.starts_with("blixard."));
         clone
     }
@@ -293,7 +298,7 @@ impl VmDefinition {
         }
     }
 
-    /// Returns the card that has the published ports and the rules.
+    /// Returns the main card: the one outside of LANs, which has the published ports and the rules.
     pub fn card(&self) -> &CardDefinition {
         static NONE: CardDefinition = CardDefinition {
             network: None,
@@ -301,16 +306,24 @@ impl VmDefinition {
             isolate: false,
             allow: Vec::new(),
             outbound: Outbound::All,
+            ip: None,
+            gateway: None,
+            mac: None,
         };
-        self.network_cards.last().unwrap_or(&NONE)
+        self.network_cards.iter().find(|card| card.lan().is_none()).unwrap_or(&NONE)
     }
 
     /// Returns that card for a change. Adds it if there is none.
     pub fn card_mut(&mut self) -> &mut CardDefinition {
-        if self.network_cards.is_empty() {
-            self.network_cards = default_cards();
+        if self.network_cards.iter().all(|card| card.lan().is_some()) {
+            self.network_cards.push(CardDefinition::default());
         }
-        self.network_cards.last_mut().expect("there is a card now")
+        self.network_cards.iter_mut().find(|card| card.lan().is_none()).expect("there is a main card now")
+    }
+
+    /// Returns the cards in LANs.
+    pub fn lan_cards(&self) -> impl Iterator<Item = (&LanName, &CardDefinition)> {
+        self.network_cards.iter().filter_map(|card| Some((card.lan()?, card)))
     }
 
     /// Returns the ports that are published on the VM's own host.

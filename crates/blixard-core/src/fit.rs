@@ -10,7 +10,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::definition::Record;
-use crate::{Capacity, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName};
+use crate::{
+    Capacity, Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName,
+};
 
 /// One whole, for shares in millionths.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -19,6 +21,9 @@ const WHOLE_PPM: u64 = 1_000_000;
 /// chooses a node that has to fetch the image only when the holder would end up more than that much fuller (spread) or
 /// emptier (pack). A fetch happens once, while an unbalanced cluster stays unbalanced.
 const HELD_IMAGE_WORTH_PPM: u64 = 250_000;
+
+/// Key of the label that stands for a network in a refusal. Released programs know no other kinds of refusals.
+const NETWORK_LABEL: &str = "blixard.network";
 
 /// Resource of which a node has a limited amount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,6 +104,7 @@ impl RefusalReason {
     /// Returns the kind of the refusal, in words that are the same for every node that refuses a vm for this reason.
     pub fn kind(&self) -> String {
         match self {
+            Self::LabelMissing { key, .. } if key == NETWORK_LABEL => self.to_string(),
             Self::LabelMissing { key, wanted, .. } => format!("label {key}={wanted} required"),
             Self::AntiAffinity { group, .. } => format!("runs a vm of the same anti-affinity group {group}"),
             Self::PortTaken { port, .. } => format!("published port {port} is taken"),
@@ -123,6 +129,10 @@ impl fmt::Display for RefusalReason {
             Self::Deleting => f.write_str("the vm is being deleted"),
             Self::PinnedElsewhere { node } => write!(f, "pinned to node {node}"),
             Self::NotReachable => f.write_str("not reachable"),
+            Self::LabelMissing { key, wanted, .. } if key == NETWORK_LABEL => match wanted.parse() {
+                Ok(Network::Private) => f.write_str("has no router for the rules and ports (see `blixard doctor`)"),
+                _ => write!(f, "has no usable bridge for network {wanted} (see `blixard doctor`)"),
+            },
             Self::LabelMissing { key, wanted, found: Some(found) } => {
                 write!(f, "label {key}={wanted} required, node has {key}={found}")
             }
@@ -229,6 +239,7 @@ impl State {
     /// failover overrides the placement rules.
     pub(crate) fn can_take_over(&self, node: &Node, vm: &Vm) -> Result<(), RefusalReason> {
         let definition = self.definition(vm);
+        self.check_networks(node.id, &definition)?;
         self.neighbours(node, vm).try_for_each(|other| check_ports(&definition, &other))?;
         check_resources(node.capacity.allocatable(), self.used_on(node.id), Resources { disk_mib: 0, ..vm.reserved() })
     }
@@ -269,6 +280,7 @@ impl State {
     ) -> Result<Fit, RefusalReason> {
         let definition = self.definition(vm);
         check_node(&definition, node)?;
+        self.check_networks(node.id, &definition)?;
         load.vms.iter().try_for_each(|other| check_group(&definition, other).and(check_ports(&definition, other)))?;
         let holds_image = self.image_for(node, vm, is_reachable)?;
         check_resources(node.capacity.allocatable(), load.used, Resources { disk_mib: 0, ..vm.reserved() })?;
@@ -279,6 +291,13 @@ impl State {
     /// that has shrunk can still be changed.
     pub(crate) fn can_grow(&self, node: &Node, before: &Vm, after: &Record) -> Result<(), RefusalReason> {
         self.neighbours(node, before).try_for_each(|other| check_ports(&after.definition, &other))?;
+        let present = self.definition(before);
+        let mut added =
+            after.definition.lan_cards().filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
+        if let Some((name, _)) = added.find(|(name, _)| !self.lans.is_offered(node.id, &Network::Lan((*name).clone())))
+        {
+            return Err(lacks_network(name));
+        }
         let more = after.vm.reserved().minus(before.reserved());
         check_resources(node.capacity.allocatable(), self.used_on(node.id), more)
     }
@@ -287,6 +306,10 @@ impl State {
     pub(crate) fn breaks_rules(&self, node: &Node, vm: &Vm, definition: &VmDefinition) -> Option<RefusalReason> {
         let groups = || self.neighbours(node, vm).try_for_each(|other| check_group(definition, &other));
         check_node(definition, node).and_then(|()| groups()).err()
+    }
+
+    pub(crate) fn check_networks(&self, node: NodeId, vm: &VmDefinition) -> Result<(), RefusalReason> {
+        self.lans.missing(node, vm).map_or(Ok(()), |network| Err(lacks_network(network)))
     }
 
     /// Returns the definitions of the other VMs on a node.
@@ -312,6 +335,7 @@ impl State {
         if !is_reachable(&node.id) {
             return Err(RefusalReason::NotReachable);
         }
+        self.check_networks(node.id, &definition)?;
         for other in &load.vms {
             check_group(&definition, other)?;
             check_ports(&definition, other)?;
@@ -344,6 +368,10 @@ impl State {
 
 fn disk(disk_mib: u64) -> Resources {
     Resources { disk_mib, ..Resources::default() }
+}
+
+fn lacks_network(network: &impl ToString) -> RefusalReason {
+    RefusalReason::LabelMissing { key: NETWORK_LABEL.to_owned(), wanted: network.to_string(), found: None }
 }
 
 fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {

@@ -93,6 +93,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.network),
         decode: |state, json| from_json(json).map(|value| state.network = value),
     },
+    Section {
+        name: "lans",
+        encode: |state| unless_default(&state.lans),
+        decode: |state, json| from_json(json).map(|value| state.lans = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -31,6 +31,7 @@ mod handover;
 mod history;
 mod ids;
 mod image;
+mod lan;
 mod level;
 pub mod limits;
 mod log;
@@ -57,7 +58,7 @@ mod vm_options;
 mod zones;
 
 pub use access::{Actor, Client, ClientRole, ParseRoleError, Token};
-pub use addresses::{PrivateNetwork, Subnet};
+pub use addresses::{ConnectedClient, PrivateNetwork, Subnet};
 pub use apply::DefinitionPlan;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use availability::{
@@ -71,8 +72,8 @@ pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use definition::{
     Allow, Applies, BackupPolicy, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot,
-    Listeners, Mebibytes, Network, Outbound, PlacementRules, Ports, Publication, Retention, Rpo, Schedule,
-    VmDefinition, VolumeDefinition,
+    LanAddress, Listeners, MacAddress, Mebibytes, Network, Outbound, PlacementRules, Ports, Publication, Retention,
+    Rpo, Schedule, VmDefinition, VolumeDefinition,
 };
 pub use disk::Disk;
 pub use disk_groups::{DiskDuty, DiskGroup, GroupDisk};
@@ -89,11 +90,12 @@ pub use ids::{
     Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
+pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
-pub use names::{NameError, TargetName, VolumeName};
+pub use names::{LanName, NameError, TargetName, VolumeName};
 pub use network::{Grant, ListenedPort, MeshRoutes, Reachability, RoutedGuest, RouterConfig};
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;

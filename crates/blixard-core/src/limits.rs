@@ -98,7 +98,9 @@ pub const GUEST_ADDRESSES_MAX: usize = 4;
 /// Disks of one VM. No driver attaches more.
 pub const DISKS_MAX: usize = 1;
 /// Network cards of one VM. No driver attaches more.
-pub const NETWORK_CARDS_MAX: usize = 1;
+pub const NETWORK_CARDS_MAX: usize = 8;
+/// LANs of a cluster.
+pub const LANS_MAX: usize = 256;
 /// Rules that let other VMs connect to one VM.
 pub const RULES_MAX: usize = 64;
 /// Published ports of one vm.

@@ -87,3 +87,7 @@ name_type!(
     /// Name of a volume: lower-case letters, digits and `-`. It has at most 36, like the serial number of a disk.
     VolumeName, "a volume name", 36, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
 );
+name_type!(
+    /// Name of a LAN: lower-case letters, digits and `-`, at most 32.
+    LanName, "a network name", 32, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
+);

@@ -1,4 +1,4 @@
-//! The private network of guests: its addresses, and what follows from them for each node.
+//! The networks of guests: their addresses, and what follows from them for each node.
 //!
 //! ```text
 //! network.rs          assigns addresses, and checks cards against other VMs
@@ -13,7 +13,9 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use crate::limits::{self, Checked};
-use crate::{CardDefinition, Listeners, Publication, Rejection, State, Subnet, VmId};
+use crate::{
+    CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Subnet, Vm, VmDefinition, VmId,
+};
 pub use config::{Grant, ListenedPort, MeshRoutes, RoutedGuest, RouterConfig};
 pub use reach::Reachability;
 
@@ -22,8 +24,47 @@ pub use reach::Reachability;
 const SUBNETS: RangeInclusive<u8> = 160..=239;
 
 impl State {
-    /// Checks that a VM can have a card beside all other VMs.
-    pub(crate) fn check_card(&self, id: VmId, card: &CardDefinition) -> Checked {
+    /// Returns a LAN.
+    ///
+    /// # Errors
+    /// When there is none of this name.
+    pub fn lan(&self, name: &LanName) -> Result<&LanDefinition, Rejection> {
+        self.lans.defined.get(name).ok_or_else(|| {
+            Rejection::Impossible(format!(
+                "there is no network {name}: see `blixard net list` and `blixard net create`"
+            ))
+        })
+    }
+
+    /// Returns the VMs that have a card in a LAN.
+    pub fn vms_in_lan(&self, name: &LanName) -> impl Iterator<Item = &Vm> {
+        self.vms.values().filter(move |vm| self.definition(vm).lan_cards().any(|(own, _)| own == name))
+    }
+
+    /// Checks that a VM can have its cards beside all other VMs.
+    pub(crate) fn check_cards(&self, id: VmId, definition: &VmDefinition) -> Checked {
+        definition.lan_cards().try_for_each(|(name, card)| self.check_lan_card(id, name, card))?;
+        self.check_main_card(id, definition.card())
+    }
+
+    fn check_lan_card(&self, id: VmId, name: &LanName, card: &CardDefinition) -> Checked {
+        self.lan(name)?;
+        let (mac, ip) = (card.lan_mac(id), card.ip.map(|ip| ip.address));
+        for other in self.vms_in_lan(name).filter(|vm| vm.id != id) {
+            for (_, theirs) in self.definition(other).lan_cards().filter(|(own, _)| *own == name) {
+                let same_ip = ip.filter(|_| theirs.ip.map(|ip| ip.address) == ip).map(|ip| ip.to_string());
+                if let Some(taken) = same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string())) {
+                    let other = &other.name;
+                    return limits::invalid(format!(
+                        "VM {other} has {taken} in network {name}: choose another address"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_main_card(&self, id: VmId, card: &CardDefinition) -> Checked {
         let before = self.vms.get(&id).map(|vm| self.definition(vm));
         let is_new = |port: &&Publication| before.as_ref().is_none_or(|before| !before.card().publish.contains(port));
         for port in card.publish.iter().filter(is_new) {
@@ -56,12 +97,15 @@ impl State {
     pub(crate) fn assign_address(&mut self, id: VmId) {
         let is_private = self.vms.get(&id).is_some_and(|vm| self.definition(vm).card().is_private());
         if is_private && self.network.address(id).is_none() {
-            self.network.assign(id, self.network.subnet().unwrap_or_else(|| self.choose_subnet()));
+            self.network.assign(id, self.choose_subnet());
         }
     }
 
-    /// Chooses a subnet in which no member has an address. The choice differs between clusters.
-    fn choose_subnet(&self) -> Subnet {
+    /// Returns the subnet, or chooses one in which no member has an address. The choice differs between clusters.
+    pub(crate) fn choose_subnet(&self) -> Subnet {
+        if let Some(chosen) = self.network.subnet() {
+            return chosen;
+        }
         let first = self.cluster.map_or(0, |cluster| usize::from(cluster.0[0])) % SUBNETS.len();
         let mut subnets = SUBNETS.cycle().skip(first).take(SUBNETS.len()).map(Subnet);
         let addresses = || self.nodes.values().flat_map(|node| &node.addresses).map(|address| address.ip());

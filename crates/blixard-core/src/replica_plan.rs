@@ -79,9 +79,11 @@ impl State {
         chosen
     }
 
-    /// Returns true if a node has the labels that a VM requires, and has its image or can get it.
+    /// Returns true if a node has the labels and networks that a VM requires, and has its image or can get it.
     fn may_copy_to(&self, group: &DiskGroup, node: NodeId) -> bool {
         let Some((vm, node)) = self.vms.get(&VmId(group.id.0)).zip(self.nodes.get(&node)) else { return true };
-        check_labels(&self.definition(vm), node).is_ok() && self.image_for(node, vm, |_| true).is_ok()
+        let definition = self.definition(vm);
+        check_labels(&definition, node).and(self.check_networks(node.id, &definition)).is_ok()
+            && self.image_for(node, vm, |_| true).is_ok()
     }
 }

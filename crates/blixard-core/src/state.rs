@@ -85,6 +85,9 @@ pub struct State {
     /// Addresses of the private network.
     #[serde(skip)]
     pub network: PrivateNetwork,
+    /// LANs, and the networks that each node can give to guests.
+    #[serde(skip)]
+    pub lans: crate::Lans,
 }
 
 impl State {

@@ -112,6 +112,9 @@ pub(crate) struct Plan {
     /// Folder of the router from which the guard gets the hypervisor's tap.
     #[serde(default)]
     pub(crate) router: Option<PathBuf>,
+    /// Taps that the guard creates on bridges of the host.
+    #[serde(default)]
+    pub(crate) bridge_ports: Vec<crate::bridge::Port>,
 }
 
 /// State that a guard records while it runs.

@@ -1,7 +1,13 @@
 //! Description of one run of a VM: plain data, validated before a driver uses it.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use blixard_core::LanAddress;
+use blixard_core::limits::NETWORK_CARDS_MAX;
+
+use crate::bridge::Port;
+use crate::devices::TAP_FD;
 use crate::permit::LeaseTerms;
 use crate::spec::{
     BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, MEMORY_MIB_MIN, PORTS_MAX, PortForward, Seed, SpecError, VCPUS_MAX,
@@ -45,7 +51,7 @@ pub struct Launch {
     pub volumes: Vec<Volume>,
     /// Image in the CD drive. It must be complete, and the VM needs a disk without a base.
     pub cdrom: Option<BaseDisk>,
-    /// Network cards, in the order in which the guest names them. Drivers support exactly one.
+    /// Network cards, in the order in which the guest names them. Exactly one is in no LAN.
     pub network_cards: Vec<NetworkCard>,
     /// True for a video card, a keyboard and a tablet as pointer. Guests without a kernel always have the first two.
     pub screen: bool,
@@ -107,6 +113,22 @@ pub struct NetworkCard {
     pub publish: Vec<PortForward>,
     /// Folder of the router that gives the card a tap. Without one, the card is behind a NAT of its own.
     pub router: Option<PathBuf>,
+    /// LAN that the card is in, instead of both.
+    pub lan: Option<Lan>,
+}
+
+/// Connection of a card to a bridge of the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lan {
+    /// Name of the bridge.
+    pub bridge: String,
+    /// VLAN of the bridge that the guest sees without tags.
+    pub vlan: Option<u16>,
+    /// Static address, for the seed. Without one, the guest uses DHCP.
+    pub address: Option<LanAddress>,
+    /// Default gateway for the static address.
+    pub gateway: Option<Ipv4Addr>,
 }
 
 impl Launch {
@@ -154,8 +176,9 @@ impl Launch {
         ensure(self.disks.len() <= DISKS_MAX, "disks", || {
             format!("a VM can have {DISKS_MAX} disk, and this one has {}", self.disks.len())
         })?;
-        ensure(self.network_cards.len() == 1, "network_cards", || {
-            format!("a VM needs exactly 1 network card, and this one has {}", self.network_cards.len())
+        let outside_lans = self.network_cards.iter().filter(|card| card.lan.is_none()).count();
+        ensure(outside_lans == 1 && self.network_cards.len() <= NETWORK_CARDS_MAX, "network_cards", || {
+            format!("a VM needs exactly 1 network card outside of LANs, and can have {NETWORK_CARDS_MAX} in all")
         })?;
         ensure(self.volumes.len() <= VOLUMES_MAX, "volumes", || format!("a VM can have {VOLUMES_MAX}"))?;
         self.disks.iter().try_for_each(Disk::validate)?;
@@ -191,6 +214,14 @@ impl Launch {
             ensure(path.to_str().is_some(), "boot", || format!("{} is not valid UTF-8", path.display()))?;
         }
         Ok(())
+    }
+
+    /// Returns the port of the card with this index, if that is in a LAN.
+    pub(crate) fn bridge_port(&self, index: usize) -> Option<Port> {
+        let card = self.network_cards.get(index)?;
+        let Lan { bridge, vlan, .. } = card.lan.clone()?;
+        let tap = format!("blx{:.10}{index}", self.vm);
+        Some(Port { descriptor: TAP_FD + 1 + index as i32, tap, bridge, vlan, mac: card.mac })
     }
 
     /// Returns the bases of the disks, then the CD.
@@ -242,16 +273,26 @@ impl Volume {
     }
 }
 
+impl Lan {
+    /// Describes the connection of a card that uses DHCP.
+    pub fn new(bridge: impl Into<String>, vlan: Option<u16>) -> Self {
+        Self { bridge: bridge.into(), vlan, address: None, gateway: None }
+    }
+}
+
 impl NetworkCard {
     /// Describes a card without published ports.
     pub fn new(mac: [u8; 6]) -> Self {
-        Self { mac, publish: vec![], router: None }
+        Self { mac, publish: vec![], router: None, lan: None }
     }
 
     fn validate(&self) -> Result<(), SpecError> {
         ensure(self.mac[0] & 1 == 0, "mac", || {
             "is a group address: the lowest bit of its first byte must be 0".into()
         })?;
+        let is_word =
+            |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        ensure(self.lan.iter().all(|lan| is_word(&lan.bridge)), "bridge", || "is not the name of a device".into())?;
         ensure(self.publish.len() <= PORTS_MAX, "publish", || {
             format!("{} ports are more than the {PORTS_MAX} that are allowed", self.publish.len())
         })?;

@@ -78,9 +78,13 @@
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
 compile_error!("blixard-hypervisor runs QEMU for x86-64 guests on x86-64 Linux; other hosts are not supported yet");
 
+#[doc(hidden)]
+pub mod bridge;
 mod confinement;
 #[doc(hidden)]
 pub mod decoders;
+#[doc(hidden)]
+pub mod devices;
 mod disk;
 mod driver;
 mod exit;
@@ -120,7 +124,7 @@ pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
 pub use host::watchdog::{Watchdog, is_shutting_down};
 pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
-pub use launch::{Disk, Kernel, Launch, NetworkCard, Volume};
+pub use launch::{Disk, Kernel, Lan, Launch, NetworkCard, Volume};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
 pub use permit::{LeaseTerms, PermitFile, boot_time_ms};

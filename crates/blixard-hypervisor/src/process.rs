@@ -40,6 +40,16 @@ pub(crate) fn spawn_guard(command: &[OsString], dir: &Path, stderr: File) -> io:
     guard.spawn()
 }
 
+/// Runs a program from one of the folders in `path` to its end.
+pub(crate) fn output_with_input(
+    program: &str,
+    arguments: &[&str],
+    path: &str,
+    input: File,
+) -> io::Result<std::process::Output> {
+    Command::new(program).args(arguments).env("PATH", path).stdin(input).output()
+}
+
 /// Replaces this process with a new run of the same program, with the same process id and arguments. Guards and their
 /// guests keep running. Returns only on failure, with the error.
 pub fn reexec() -> io::Error {

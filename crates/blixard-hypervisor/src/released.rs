@@ -140,7 +140,7 @@ pub(crate) fn split(launch: &Launch) -> (LaunchSpec, Equipment) {
         Some(Kernel { path, initrd, cmdline }) => Boot::Kernel { kernel: path, initrd, cmdline, root: image },
         None => Boot::Disk(image.expect("a valid launch without a kernel has an image")),
     };
-    let card = launch.network_cards.first().expect("a valid launch has a network card");
+    let card = launch.network_cards.iter().find(|card| card.lan.is_none()).expect("a valid launch has such a card");
 
     let spec = LaunchSpec {
         vm: launch.vm.clone(),
@@ -172,7 +172,7 @@ pub(crate) fn split(launch: &Launch) -> (LaunchSpec, Equipment) {
 pub(crate) struct StoredLaunch(LaunchSpec);
 
 impl StoredLaunch {
-    /// Converts a valid launch. It loses its [`Equipment`], and a CD becomes the base of its disk.
+    /// Converts a valid launch. It loses its [`Equipment`] and its cards in LANs, and a CD becomes the base of its disk.
     pub(crate) fn new(launch: &Launch) -> Self {
         Self(split(launch).0)
     }

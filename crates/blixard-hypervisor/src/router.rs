@@ -17,12 +17,11 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::bridge::Port;
 use crate::folder::Folder;
 
 /// Name of the socket for drivers and guards, in the router's folder.
 pub const GUESTS_SOCKET: &str = "guests.sock";
-/// Descriptor of the tap in a hypervisor, above those of its files.
-pub(crate) const TAP_FD: i32 = 200;
 /// Descriptor with which a guard holds the router's network namespace open.
 pub(crate) const NAMESPACE_FD: i32 = 199;
 /// Several times the configuration for a full private network.
@@ -114,4 +113,10 @@ pub fn held_namespace(vms: &Path) -> io::Result<Option<OwnedFd>> {
 /// Returns true if the last run of a VM in this folder was started without a router.
 pub fn lacks_tap(vms: &Path, vm: VmId) -> bool {
     Folder::new(vms.join(vm.to_string())).plan().is_ok_and(|plan| plan.is_some_and(|plan| plan.router.is_none()))
+}
+
+/// Returns the taps that the last run of a VM in this folder has on bridges.
+pub fn bridge_ports(vms: &Path, vm: VmId) -> io::Result<Vec<Port>> {
+    let plan = Folder::new(vms.join(vm.to_string())).plan().map_err(io::Error::other)?;
+    Ok(plan.map(|plan| plan.bridge_ports).unwrap_or_default())
 }

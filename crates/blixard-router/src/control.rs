@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
@@ -43,6 +43,8 @@ pub(crate) enum NodeRequest {
     Listen(ListenedPort),
     /// The answer carries the device `mesh`.
     Mesh,
+    /// The answer carries a new device for the client with this address.
+    Client(Ipv4Addr),
     Stop,
 }
 
@@ -92,11 +94,7 @@ impl Connection {
                 .arg(serde_json::to_string(&subnet)?)
                 // The node's environment may hold secrets.
                 .env_clear()
-                .env(
-                    "PATH",
-                    format!("{}:/usr/sbin:/sbin:/usr/bin:/bin", std::env::var("PATH").unwrap_or_default())
-                        .trim_start_matches(':'),
-                )
+                .env("PATH", blixard_hypervisor::devices::program_path())
                 .stdin(namespace.map_or_else(Stdio::null, Stdio::from))
                 .stdout(OwnedFd::from(theirs))
                 // The router works without its log, such as on a full disk.
@@ -127,7 +125,16 @@ impl Connection {
 
     /// Returns the tun device with the packets from and to other hosts. Each begins with a virtio-net header.
     pub fn mesh(&self) -> io::Result<OwnedFd> {
-        self.call(&NodeRequest::Mesh, &[])?.1.pop().ok_or_else(|| io::Error::other("the answer lacks a descriptor"))
+        self.device(&NodeRequest::Mesh)
+    }
+
+    /// Returns a tun device of the same kind for a client. The client's last device must be closed.
+    pub fn client(&self, address: Ipv4Addr) -> io::Result<OwnedFd> {
+        self.device(&NodeRequest::Client(address))
+    }
+
+    fn device(&self, request: &NodeRequest) -> io::Result<OwnedFd> {
+        self.call(request, &[])?.1.pop().ok_or_else(|| io::Error::other("the answer lacks a descriptor"))
     }
 
     /// Ends the router, and returns when it has ended.

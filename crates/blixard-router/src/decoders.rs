@@ -8,7 +8,8 @@ use crate::packet::Packet;
 /// Decodes a DHCP request.
 pub fn dhcp(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let subnet = Subnet::default();
-    crate::dhcp::reply(bytes, subnet, subnet.address(2)).ok_or_else(|| "no request".to_owned())
+    let lease = crate::dhcp::Lease { subnet, address: subnet.address(2), has_lan: false, has_default_route: true };
+    crate::dhcp::reply(bytes, lease).ok_or_else(|| "no request".to_owned())
 }
 
 /// Decodes a DNS query.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use blixard_core::{Outbound as OutboundRule, Protocol, RoutedGuest, RouterConfig, Subnet, VmId};
+use blixard_hypervisor::devices::{self, Kind, ip};
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
@@ -16,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::advertisements::{self, GATEWAY, prefix};
 use crate::control::Setup;
-use crate::devices::{self, Kind, ip, nft, sysctl};
+use crate::devices::{ip_v6, nft, sysctl};
 use crate::outbound::{self, Outbound};
 use crate::router::{Guest, Router};
 use crate::rules::{self, LOCAL_MARK, MESH_MARK, tap_name};
@@ -96,8 +97,17 @@ impl Guests {
         Ok(tap)
     }
 
+    /// Creates the device of a client, and switches it on. It has the name, the rules and the services of a tap.
+    pub(crate) fn create_tun(&mut self, address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
+        let setup = self.router.setup();
+        let client = setup.config.guests.iter().find(|guest| guest.address == address && guest.vm.is_none());
+        let client = client.context("the router does not know the client")?;
+        let tun = devices::create(&tap_name(address), Kind::TunWithOffloads)?;
+        self.attach(client).map(|()| tun)
+    }
+
     pub(crate) fn guest(&self, vm: VmId) -> anyhow::Result<RoutedGuest> {
-        let found = self.router.setup().config.guests.iter().find(|guest| guest.vm == vm).cloned();
+        let found = self.router.setup().config.guests.iter().find(|guest| guest.vm == Some(vm)).cloned();
         found.context("the router does not know the VM")
     }
 
@@ -126,7 +136,7 @@ impl Guests {
         let (rule, receiver) = watch::channel(guest.outbound);
         let sockets = Arc::new(Semaphore::new(self.router.sockets_max));
         let shared = Guest { tap: tap.as_str().into(), rule: receiver, sockets };
-        let services = match self.switch_on(address, &tap).and_then(|()| self.serve(address, interface, &shared)) {
+        let services = match self.switch_on(guest, &tap).and_then(|()| self.serve(guest, interface, &shared)) {
             // The hypervisor has ended meanwhile.
             Err(_) if if_nametoindex(&*tap) != Ok(interface) => return Ok(()),
             services => services?,
@@ -136,22 +146,23 @@ impl Guests {
         Ok(())
     }
 
-    fn switch_on(&self, address: Ipv4Addr, tap: &str) -> anyhow::Result<()> {
+    fn switch_on(&self, guest: &RoutedGuest, tap: &str) -> anyhow::Result<()> {
+        let address = guest.address;
+        if guest.vm.is_none() {
+            return Ok(ip(&format!("link set {tap} up\nroute replace {address} dev {tap}\n"))?);
+        }
+
         sysctl(&format!("ipv4/neigh/{tap}/proxy_delay"), 0)?;
         let mut commands = format!("link set {tap} address {GATEWAY_MAC} up\nroute replace {address} dev {tap}\n");
         if self.loopbacks.iter().any(IpAddr::is_ipv6) {
             commands += &format!("address replace {GATEWAY}/64 dev {tap} nodad\n");
             commands += &format!("route replace {}/64 dev {tap}\n", prefix(address));
         }
-        ip(&commands)
+        Ok(ip(&commands)?)
     }
 
-    fn serve(&self, address: Ipv4Addr, interface: u32, guest: &Guest) -> anyhow::Result<JoinSet<()>> {
+    fn serve(&self, routed: &RoutedGuest, interface: u32, guest: &Guest) -> anyhow::Result<JoinSet<()>> {
         let (mut services, router, tap) = (JoinSet::new(), &self.router, &*guest.tap);
-        let socket = sockets::on_tap((Ipv4Addr::UNSPECIFIED, dhcp::SERVER_PORT).into(), Protocol::Udp, tap)?;
-        socket.set_broadcast(true)?;
-        services.spawn(dhcp::serve(UdpSocket::from_std(socket.into())?, self.subnet, address));
-
         let name_server = SocketAddr::new(self.subnet.gateway().into(), dns::PORT);
         let socket = UdpSocket::from_std(sockets::on_tap(name_server, Protocol::Udp, tap)?.into())?;
         services.spawn(dns::serve_udp(socket, router.clone(), guest.clone()));
@@ -161,12 +172,20 @@ impl Guests {
         for loopback in &self.loopbacks {
             services.spawn(outbound::serve_udp(outbound::udp_listener(*loopback, tap)?, router.clone(), guest.clone()));
         }
-        if self.loopbacks.iter().any(IpAddr::is_ipv6) {
+        if routed.vm.is_none() {
+            return Ok(services);
+        }
+
+        let socket = sockets::on_tap((Ipv4Addr::UNSPECIFIED, dhcp::SERVER_PORT).into(), Protocol::Udp, tap)?;
+        socket.set_broadcast(true)?;
+        services.spawn(dhcp::serve(UdpSocket::from_std(socket.into())?, dhcp::Lease::of(self.subnet, routed)));
+        // A guest would choose between two routers, and this one drops the addresses of the LAN.
+        if self.loopbacks.iter().any(IpAddr::is_ipv6) && !routed.has_lan {
             let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(socket2::Protocol::ICMPV6))?;
             socket.bind_device(Some(tap.as_bytes()))?;
             socket.set_multicast_hops_v6(255)?;
             socket.set_multicast_loop_v6(false)?;
-            services.spawn(advertisements::serve(UdpSocket::from_std(socket.into())?, interface, address));
+            services.spawn(advertisements::serve(UdpSocket::from_std(socket.into())?, interface, routed.address));
         }
         Ok(services)
     }
@@ -211,7 +230,7 @@ fn prepare_namespace(subnet: Subnet, has_ipv6: bool) -> anyhow::Result<()> {
     }
     ip(&commands)?;
     if has_ipv6 {
-        devices::ip_v6(&format!("rule add fwmark {LOCAL_MARK} lookup {LOCAL_MARK}\n"))?;
+        ip_v6(&format!("rule add fwmark {LOCAL_MARK} lookup {LOCAL_MARK}\n"))?;
     }
 
     // An isolated guest needs every kind of rule, so a kernel that lacks one is noticed now.

@@ -19,6 +19,9 @@ use crate::relay::{self, UDP_IDLE};
 use crate::router::{Router, lock};
 use crate::sockets;
 
+/// The /16 in which each node has the address of its number. Two nodes that used one source address for a guest would
+/// sooner or later choose the same port. The range is reserved for benchmarks, so no real client has it.
+pub(crate) const NODES_IN_GUEST: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time after which a tunnel's guest is probed, and the time between probes. A killed guest sends no reset.
 const TUNNEL_PROBE: Duration = Duration::from_secs(1);
@@ -40,12 +43,11 @@ impl Listeners {
 
     /// Serves a port on a socket that the node has bound.
     pub(crate) fn add(&mut self, router: &Arc<Router>, listened: ListenedPort, socket: OwnedFd) -> io::Result<()> {
-        let port = listened.port;
-        let (socket, guest) = (Socket::from(socket), SocketAddr::new(listened.guest.into(), port.guest_port));
+        let socket = Socket::from(socket);
         socket.set_nonblocking(true)?;
-        let task = match port.protocol {
-            Protocol::Tcp => tokio::spawn(serve_tcp(sockets::listener(socket)?, router.clone(), guest)),
-            Protocol::Udp => tokio::spawn(serve_udp(UdpSocket::from_std(socket.into())?, router.clone(), guest)),
+        let task = match listened.port.protocol {
+            Protocol::Tcp => tokio::spawn(serve_tcp(sockets::listener(socket)?, router.clone(), listened)),
+            Protocol::Udp => tokio::spawn(serve_udp(UdpSocket::from_std(socket.into())?, router.clone(), listened)),
         };
         self.0.insert(listened, task).inspect(JoinHandle::abort);
         Ok(())
@@ -53,13 +55,19 @@ impl Listeners {
 }
 
 /// Creates a socket with the address that a guest sees for a client.
-fn socket_for(router: &Router, client: SocketAddr, protocol: Protocol) -> io::Result<Socket> {
-    let is_usable = |ip: Ipv4Addr| !ip.is_loopback() && !router.setup().config.subnet.contains(ip);
+fn socket_for(router: &Router, client: SocketAddr, listened: ListenedPort) -> io::Result<Socket> {
+    let config = &router.setup().config;
+    let is_usable = |ip: Ipv4Addr| !ip.is_loopback() && !config.subnet.contains(ip) && !listened.hides_clients;
     let source = match client.ip().to_canonical() {
         IpAddr::V4(ip) if is_usable(ip) => ip,
-        _ => HOST_IN_GUEST,
+        _ if router.guests().contains_key(&listened.guest) => HOST_IN_GUEST,
+        _ => Ipv4Addr::from_bits(NODES_IN_GUEST.to_bits() | u32::from(config.node as u16)),
     };
-    sockets::transparent(SocketAddr::new(source.into(), 0), protocol, None)
+    sockets::transparent(SocketAddr::new(source.into(), 0), listened.port.protocol, None)
+}
+
+fn guest_end(listened: ListenedPort) -> SocketAddr {
+    SocketAddr::new(listened.guest.into(), listened.port.guest_port)
 }
 
 /// Begins the connection of a tunnel, without waiting for the guest.
@@ -73,8 +81,8 @@ pub(crate) fn tunnel(guest: SocketAddr) -> io::Result<OwnedFd> {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest: SocketAddr) {
-    let slots = Arc::new(Semaphore::new(router.sockets_max));
+async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: ListenedPort) {
+    let (slots, guest) = (Arc::new(Semaphore::new(router.sockets_max)), guest_end(listened));
     loop {
         let (client, address) = sockets::accept(&listener).await;
         // Each failure resets the client.
@@ -82,7 +90,7 @@ async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest: SocketAddr
         let (Ok(permit), router) = (slots.clone().try_acquire_owned(), router.clone()) else { continue };
         tokio::spawn(async move {
             let carry = async {
-                let socket = socket_for(&router, address, Protocol::Tcp)?;
+                let socket = socket_for(&router, address, listened)?;
                 relay::tcp(client, timeout(CONNECT_TIMEOUT, sockets::connect(socket, guest)).await??).await
             };
             // The end of a guest on this host ends its connections at once.
@@ -103,15 +111,15 @@ struct Flow {
     last_used: Mutex<Instant>,
 }
 
-async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: SocketAddr) {
-    let listener = Arc::new(listener);
+async fn serve_udp(listener: UdpSocket, router: Arc<Router>, listened: ListenedPort) {
+    let (listener, guest) = (Arc::new(listener), guest_end(listened));
     let (mut flows, mut replies) = (HashMap::<SocketAddr, Arc<Flow>>::new(), JoinSet::new());
     loop {
         let forward = |datagram: &[u8], client| {
             let new = if flows.contains_key(&client) || flows.len() >= router.sockets_max {
                 None
             } else {
-                let inside = sockets::connected_udp(socket_for(&router, client, Protocol::Udp).ok()?, guest).ok()?;
+                let inside = sockets::connected_udp(socket_for(&router, client, listened).ok()?, guest).ok()?;
                 Some(Arc::new(Flow { inside, last_used: Mutex::new(Instant::now()) }))
             };
             let flow = new.as_ref().or(flows.get(&client))?;

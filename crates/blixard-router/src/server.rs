@@ -164,6 +164,13 @@ impl Server {
                 Ok(Vec::new())
             }),
             NodeRequest::Mesh => return send(node, &NodeResponse::Ok(Vec::new()), &[lock(&self.guests).mesh.as_fd()]),
+            NodeRequest::Client(address) => {
+                let created = lock(&self.guests).create_tun(address);
+                match created {
+                    Ok(tun) => return send(node, &NodeResponse::Ok(Vec::new()), &[tun.as_fd()]),
+                    Err(error) => Err(error),
+                }
+            }
             NodeRequest::Stop => std::process::exit(0),
         };
         send(node, &response.map_err(|error| format!("{error:#}")), &[])

@@ -179,6 +179,8 @@ pub struct Metrics {
     pub shares_refused: Counter,
     /// Routers of guests that this node has started.
     pub router_starts: Counter,
+    /// Connections of clients to the private network.
+    pub client_connections: Counter,
     /// Bytes of guests' packets for other nodes.
     pub guest_sent_bytes: Counter,
     /// Bytes of guests' packets from other nodes.
@@ -274,6 +276,7 @@ impl Default for Metrics {
             agent_rounds: builder.counter("agent_rounds", "Agent reconciliations"),
             agent_failures: builder.counter("agent_failures", "Failed agent reconciliations"),
             router_starts: builder.counter("router_starts", "Routers of guests that this node has started"),
+            client_connections: builder.counter("net_connections", "Connections of clients to the private network"),
             guest_sent_bytes: builder.counter("guest_sent_bytes", "Bytes of guests' packets for other nodes"),
             guest_received_bytes: builder.counter("guest_received_bytes", "Bytes of guests' packets from other nodes"),
             guest_packets_dropped: builder.states(

@@ -13,6 +13,7 @@ mod etcd;
 mod failover;
 mod failover_vm;
 mod formation;
+mod guest_net;
 mod hop;
 mod idle;
 mod internet;
@@ -168,6 +169,11 @@ const BENCHES: &[Bench] = &[
         name: "reach",
         about: "paths between nodes behind each kind of NAT and firewall, and the time until they connect; needs root",
         run: reach::run,
+    },
+    Bench {
+        name: "guest-net",
+        about: "traffic of guests to the outside and between hosts, compared with QEMU, passt, NAT and wireguard-go; needs root",
+        run: guest_net::run,
     },
     Bench { name: "hop", about: "one stream through another node, compared with a direct one", run: hop::run },
     Bench {

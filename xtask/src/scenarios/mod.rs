@@ -1,4 +1,4 @@
-//! `cargo xtask boot`, `access`, `ansible`, `backups` and `replicas`: use guests and tools that others have built, as a new user would.
+//! `cargo xtask boot`, `access`, `networks`, `ansible`, `backups` and `replicas`: use guests and tools that others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
@@ -29,6 +29,11 @@ pub fn boot() -> Result<()> {
 /// Tests shells, copies and the guest agent with a Debian guest, through a node that does not run it.
 pub fn access() -> Result<()> {
     run_with_debian("access", include_str!("access.sh"))
+}
+
+/// Tests the cards of a Debian guest in a LAN.
+pub fn networks() -> Result<()> {
+    run_with_debian("networks", include_str!("networks.sh"))
 }
 
 /// Reaches two tiny guests with Ansible, through the output of `blixard inventory`.

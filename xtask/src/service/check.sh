@@ -73,6 +73,14 @@ hypervisors() {
     grep --files-with-matches --no-messages '^qemu-system' /proc/[0-9]*/comm | cut -d/ -f3
 }
 
+guest_is_alone() {
+    [ "$(hypervisors)" = "$hypervisor" ]
+}
+
+pid_of_user() {
+    find /proc -maxdepth 2 -name comm -user "$1" -exec grep -lx blixard {} + | cut -d/ -f3
+}
+
 no_hypervisor_runs() {
     [ -z "$(hypervisors)" ]
 }
@@ -93,7 +101,7 @@ guest_has_limits() {
 }
 
 guest_is_unharmed() {
-    must [ "$(hypervisors)" = "$hypervisor" ]
+    must guest_is_alone
     must guest_has_limits
 }
 
@@ -154,6 +162,69 @@ restart_the_node() {
     install_package new.deb
     rm /usr/sbin/policy-rc.d
     must [ "$(unit MainPID)" = "$node" ]
+}
+
+# Prints the taps of guests on which a frame with this VLAN tag arrives, by the numbers of their cards.
+taps_of_vlan() {
+    python3 -S - "$1" <<'END'
+import os, select, socket, sys, time
+def on(device):
+    opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+    opened.bind((device, 0))
+    return opened
+taps = {on(name): name for name in os.listdir('/sys/class/net/br0/brif') if name != 'uplink'}
+on('switch').send(b'\xff' * 6 + b'\x02' * 6 + b'\x81\x00' + int(sys.argv[1]).to_bytes(2, 'big') + b'\x88\xb5' + b'check' * 10)
+deadline, seen = time.time() + 3, set()
+while time.time() < deadline:
+    seen |= {taps[tap][-1] for tap in select.select(list(taps), [], [], 0.2)[0] if b'check' in tap.recv(2000)}
+print(*sorted(seen))
+END
+}
+
+lan_is_usable() {
+    [ "$(field "[lan['nodes'] for lan in it]" net list)" = "$1" ]
+}
+
+resolves() {
+    [ "$(getent hosts "$1" | cut -d' ' -f1)" = "$2" ]
+}
+
+use_the_networks() {
+    step "the guest has a router"
+    blixard doctor >output || true
+    said 'VMs in the private network: 1'
+    must_not grep -q 'cannot run the router' output
+
+    step "a user joins the private network, with sudo and systemd-resolved"
+    useradd --create-home ada
+    echo 'ada ALL=(root) NOPASSWD: /usr/sbin/ip, /usr/bin/ip, /usr/bin/resolvectl' >/etc/sudoers.d/ada
+    run blixard cluster grant "$(runuser -u ada -- env HOME=/home/ada blixard client id -o name)" --role operator
+    runuser -u ada -- env HOME=/home/ada blixard net connect --addr $address:7001 >connect.log 2>&1 &
+    eventually sh -c 'cat connect.log; grep -q "in the private network" connect.log'
+    must resolves web.internal "$(field "it['options']['network']['address']" vm status web)"
+    kill -KILL "$(pid_of_user ada)"
+    eventually sh -c '! ip link | grep blixard'
+
+    step "a bridge without VLAN filtering is refused, and each VLAN reaches only its own card"
+    ip link add br0 up type bridge
+    ip link add uplink up mtu 9000 master br0 type veth peer name switch
+    ip link set switch up
+    before=$(cat /sys/class/net/br0/address /sys/class/net/br0/mtu)
+    run blixard net create twenty --bridge br0 --vlan 20
+    said 'vlan_filtering 1'
+    ip link set br0 type bridge vlan_filtering 1
+    run blixard net create thirty --bridge br0 --vlan 30
+    eventually lan_is_usable '[[1], [1]]'
+    blixard doctor >output || true
+    said 'bridge vlan add dev uplink vid 20'
+    bridge vlan add dev uplink vid 20
+    bridge vlan add dev uplink vid 30
+    run blixard vm create firewall --image guest --memory 64M --net twenty --net thirty
+    must [ "$(taps_of_vlan 20),$(taps_of_vlan 30),$(taps_of_vlan 1)" = 0,1, ]
+    must [ "$(cat /sys/class/net/br0/address /sys/class/net/br0/mtu)" = "$before" ]
+    run blixard vm delete firewall --yes
+    eventually sh -c '[ "$(ls /sys/class/net/br0/brif)" = uplink ]'
+    eventually guest_is_alone
 }
 
 reinstall() {
@@ -233,6 +304,7 @@ if [ ! -e rebooted ]; then
     ip address add $address/32 dev lo
 
     upgrade_from_the_last_release
+    use_the_networks
     restart_the_node
     reinstall
 

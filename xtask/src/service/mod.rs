@@ -67,7 +67,7 @@ fn write_guest_files(dir: &Path) -> Result<()> {
 
 /// Returns a disk whose boot sector writes a line to the serial port and halts. Linux would take minutes to boot under
 /// two emulators.
-fn boot_sector_disk() -> Vec<u8> {
+pub(crate) fn boot_sector_disk() -> Vec<u8> {
     // cli, because the BIOS writes its own text in a timer interrupt; mov dx, 0x3f8
     let mut disk = vec![0xfa, 0xba, 0xf8, 0x03];
     for byte in b"GUEST-RUNS\n" {

@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Opens a tunnel apart from the connection for requests, so that a reader that pauses delays none of them.
-    async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
+    pub(super) async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
         let open = || async {
             let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
             let connection = self.transport.connect_for_tunnel(node, Protocol::Api).await.map_err(unreachable)?;

@@ -49,6 +49,9 @@ pub struct VmOptionsView {
     /// Its place in the private network; `null` in the user-mode network.
     #[serde(default)]
     pub network: Option<super::PrivateCardView>,
+    /// Its cards in LANs.
+    #[serde(default)]
+    pub lans: Vec<super::LanCardView>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

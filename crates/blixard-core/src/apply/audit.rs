@@ -140,6 +140,9 @@ impl State {
                 let name = self.disk_group(failover.group).map_or(failover.group.to_string(), |it| it.name.to_string());
                 (AuditOperation::ChangeSettings, format!("failover {name} to={}", failover.to.node))
             }
+            Change::DefineLan(lan) => (AuditOperation::ChangeSettings, format!("network {} {lan}", lan.name)),
+            Change::DeleteLan(name) => (AuditOperation::ChangeSettings, format!("delete network {name}")),
+            Change::ConnectClient { node, .. } => (AuditOperation::ChangeSettings, format!("connect node={node}")),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
@@ -165,6 +168,7 @@ impl State {
             | Change::SetReplicas { .. }
             | Change::ReportStorage { .. }
             | Change::Availability(_)
+            | Change::ReportNetworks { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

@@ -68,6 +68,7 @@ impl State {
             return Err(Rejection::LastAdmin);
         }
         self.clients.remove(&key);
+        self.network.disconnect(key);
         Ok(Answer::Done)
     }
 

@@ -117,7 +117,7 @@ impl State {
         }
         check_limit(self.vms.len(), VMS_MAX, "vms")?;
         self.check_volumes(id, None, &definition)?;
-        self.check_card(id, definition.card())?;
+        self.check_cards(id, &definition)?;
         Ok(Record::new(id, definition, image, files, UnixMs(0)))
     }
 
@@ -131,7 +131,7 @@ impl State {
         check::definition(&definition, &files, self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?)?;
         self.check_policy(&definition)?;
         self.check_volumes(before.id, before.placement.map(|placement| placement.node), &definition)?;
-        self.check_card(before.id, definition.card())?;
+        self.check_cards(before.id, &definition)?;
         let mut record = Record::replacing(before, definition, files);
 
         let (to, reserved) = (record.definition.size(), before.reserved_size());
@@ -206,6 +206,10 @@ impl State {
                     vm.name
                 )));
             }
+            // The choice to configure the network at each boot reaches cloud-init only after it has configured it.
+            Applies::NextStart if property == "network_cards.network" && !is_blank && self.gets_first_lan(vm, new) => {
+                (Applies::NextStart, Some("cloud-init configures the new card at the second boot from now".to_owned()))
+            }
             Applies::NextStart if vm.may_have_guest() && self.grows(vm, new, property) => {
                 (Applies::NextStart, Some("a running guest gets it at once if it can".to_owned()))
             }
@@ -230,6 +234,10 @@ impl State {
         };
         (difference.applies, difference.note) = (applies, note);
         Ok(())
+    }
+
+    fn gets_first_lan(&self, vm: &Vm, new: &VmDefinition) -> bool {
+        new.lan_cards().next().is_some() && self.definition(vm).lan_cards().next().is_none()
     }
 
     fn loses_volume(&self, vm: &Vm, new: &VmDefinition) -> bool {
@@ -276,9 +284,11 @@ impl State {
             (Some(_), _) => {}
         }
         normalize(&mut definition, is_cd);
-        if let Some(card) = definition.network_cards.last_mut().filter(|card| card.network.is_none()) {
+        if let Some(card) = (!definition.network_cards.is_empty()).then(|| definition.card_mut())
+            && card.network.is_none()
+        {
             card.network = match before {
-                Some(vm) => self.definition(vm).card().network,
+                Some(vm) => self.definition(vm).card().network.clone(),
                 None => (self.level >= FeatureLevel::THIRD).then_some(Network::Private),
             };
         }

@@ -128,6 +128,10 @@ impl State {
             | Change::ReportDelivery { .. }
             | Change::ReportDisk { .. }
             | Change::ReportVmDisk { .. }
+            | Change::DefineLan(_)
+            | Change::DeleteLan(_)
+            | Change::ReportNetworks { .. }
+            | Change::ConnectClient { .. }
             | Change::RaiseLevel { .. } => Vec::new(),
         }
     }

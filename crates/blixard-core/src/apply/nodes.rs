@@ -73,6 +73,7 @@ impl State {
         }
         self.nodes.remove(&id);
         self.availability.leases.remove(&id);
+        self.lans.offered.remove(&id);
         while self.removed.len() >= REMOVED_MAX {
             self.removed.pop_front();
         }

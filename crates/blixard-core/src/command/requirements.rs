@@ -58,6 +58,10 @@ impl Change {
             | Self::FailOver(_)
             | Self::ReportStorage { .. }
             | Self::Availability(_)
+            | Self::DefineLan(_)
+            | Self::DeleteLan(_)
+            | Self::ReportNetworks { .. }
+            | Self::ConnectClient { .. }
             | Self::ReportLogin { .. } => FeatureLevel::THIRD,
         }
     }
@@ -78,6 +82,8 @@ impl Change {
             | Self::ReportLogin { .. }
             | Self::AddTarget { .. }
             | Self::RemoveTarget(_)
+            | Self::DefineLan(_)
+            | Self::DeleteLan(_)
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
             Self::AddImage(_)
             | Self::DeleteImage(_)
@@ -94,6 +100,7 @@ impl Change {
             | Self::DefineVolume { .. }
             | Self::DeleteVolume(_)
             | Self::FailOver(_)
+            | Self::ConnectClient { .. }
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::InitCluster { .. }
             | Self::AdmitNode { .. }
@@ -119,6 +126,7 @@ impl Change {
             | Self::SetReplicas { .. }
             | Self::ReportStorage { .. }
             | Self::Availability(_)
+            | Self::ReportNetworks { .. }
             | Self::RaiseLevel { .. } => None,
         }
     }

@@ -1,14 +1,15 @@
 //! Network card of a VM: its network, its published ports and its rules.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::is_default;
 use super::text::{self, Text, shortened};
-use crate::{Node, NodeId, Protocol, PublishedPort, VmDefinition, VmName, limits};
+use super::{LanAddress, MacAddress, is_default};
+use crate::{LanName, Node, NodeId, Protocol, PublishedPort, VmDefinition, VmId, VmName, limits};
 
 const PUBLICATION_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?(@.+)?$";
 
@@ -17,10 +18,10 @@ const PUBLICATION_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct CardDefinition {
-    /// `private` for the network of all guests, or `user` for a NAT of the guest's own. Without a value, a new VM gets
-    /// `private`, and an existing VM keeps its network.
+    /// `private` for the network of all guests, `user` for a NAT of the guest's own, or the name of a LAN. Without a value,
+    /// a new VM gets `private`, and an existing VM keeps its network.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = "^(private|user)$"))]
+    #[schemars(with = "Option<String>", regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
     pub network: Option<Network>,
     /// Published ports of the guest, each as `[ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp][@NODE|@KEY=VALUE|@all]`. Without
     /// `@`, the VM's own host listens.
@@ -38,16 +39,30 @@ pub struct CardDefinition {
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
     #[schemars(with = "String", regex(pattern = "^(all|internet|none)$"))]
     pub outbound: Outbound,
+    /// Static address of a card in a LAN, as `ADDRESS/BITS`, which cloud-init configures. Without a value, it uses DHCP.
+    #[serde(skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = "^[0-9.]+/[0-9]{1,2}$"))]
+    pub ip: Option<LanAddress>,
+    /// Default gateway of a card with a static address.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway: Option<Ipv4Addr>,
+    /// Hardware address of a card in a LAN. Without a value, a random one that stays as long as the VM.
+    #[serde(skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = "^([0-9a-f]{2}:){5}[0-9a-f]{2}$"))]
+    pub mac: Option<MacAddress>,
 }
 
 /// Network that a card is connected to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Network {
     /// The network of all guests of the cluster.
     Private,
     /// QEMU's user-mode network: a NAT for this guest alone.
     User,
+    /// A LAN of the host, through its bridge.
+    Lan(LanName),
 }
 
 /// Destinations outside the private network that a guest may reach.
@@ -119,6 +134,21 @@ impl CardDefinition {
         self.network == Some(Network::Private)
     }
 
+    /// Returns the LAN that the card is in.
+    pub fn lan(&self) -> Option<&LanName> {
+        if let Some(Network::Lan(name)) = &self.network { Some(name) } else { None }
+    }
+
+    /// Returns the hardware address that a VM has with this card in a LAN.
+    pub fn lan_mac(&self, vm: VmId) -> MacAddress {
+        self.mac.unwrap_or_else(|| {
+            let hash = blake3::hash(&[&vm.0, self.lan().map_or("", LanName::as_str).as_bytes()].concat());
+            let [a, b, c, d, e, ..] = *hash.as_bytes();
+            // A locally administered address of one card.
+            MacAddress([0x52, a, b, c, d, e])
+        })
+    }
+
     /// Returns true if the card restricts connections, which only a router can do.
     pub fn has_rules(&self) -> bool {
         self.isolate || self.outbound != Outbound::All
@@ -161,6 +191,11 @@ impl From<PublishedPort> for Publication {
 }
 
 impl Allow {
+    /// Returns true if the rule is for the client with this name. In rules, a client has the label `client=NAME`.
+    pub(crate) fn admits_client(&self, name: &str) -> bool {
+        matches!(&self.from, Selector::Label(key, value) if key == "client" && value == name)
+    }
+
     pub(crate) fn admits(&self, vm: &VmDefinition) -> bool {
         match &self.from {
             Selector::Name(name) => vm.name == *name,
@@ -182,16 +217,18 @@ fn label(text: &str) -> Option<(String, String)> {
 }
 
 impl Text for Network {
-    const EXPECTED: &str = "private or user";
+    const EXPECTED: &str = "private, user or the name of a LAN";
 
     fn parse(text: &str) -> Result<Self, String> {
-        text::one_of([Self::Private, Self::User], text)
+        let lan = |error| text.to_ascii_lowercase().parse().map(Self::Lan).map_err(|_| error);
+        text::one_of([Self::Private, Self::User], text).or_else(lan)
     }
 
     fn text(&self) -> String {
         match self {
             Self::Private => "private",
             Self::User => "user",
+            Self::Lan(name) => name.as_str(),
         }
         .to_owned()
     }
@@ -300,7 +337,7 @@ macro_rules! display_as_text {
         }
     )*};
 }
-display_as_text!(Network, Outbound, Publication, Ports, Allow);
+display_as_text!(Network, Outbound, Publication, Ports, Allow, LanAddress, MacAddress);
 
 macro_rules! parse_as_text {
     ($($type:ty),*) => {$(
@@ -313,4 +350,4 @@ macro_rules! parse_as_text {
         }
     )*};
 }
-parse_as_text!(Network, Outbound, Ports, Allow);
+parse_as_text!(Network, Outbound, Ports, Allow, LanAddress, MacAddress);

@@ -30,7 +30,7 @@ pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image:
     if definition.network_cards.is_empty() {
         return invalid("a VM needs a network card: leave out `network_cards` for the default one".into());
     }
-    card(definition.card())?;
+    cards(&definition.network_cards)?;
 
     config_files(files)?;
     first_boot(&definition.first_boot, files)?;
@@ -56,7 +56,35 @@ pub(crate) fn description(text: &str) -> Checked {
     if text.is_empty() { Ok(()) } else { word("the description", text, DESCRIPTION_CHARS_MAX) }
 }
 
-fn card(card: &CardDefinition) -> Checked {
+fn cards(cards: &[CardDefinition]) -> Checked {
+    for (index, card) in cards.iter().enumerate() {
+        match (card.lan(), cards.iter().take(index).any(|other| other.lan() == card.lan())) {
+            (Some(name), true) => return invalid(format!("two cards are in network {name}: remove one")),
+            (None, true) => return invalid("only one card can be in the network private or user: remove one".into()),
+            (Some(_), false) => lan_card(card)?,
+            (None, false) => main_card(card)?,
+        }
+    }
+    Ok(())
+}
+
+fn lan_card(card: &CardDefinition) -> Checked {
+    if card.has_rules() || !card.allow.is_empty() || !card.publish.is_empty() {
+        return invalid("a card in a LAN has no ports and rules: give them to the card in the private network".into());
+    }
+    match (card.ip, card.gateway) {
+        (None, Some(_)) => invalid("a gateway needs a static address: add --ip".into()),
+        (Some(ip), Some(gateway)) if ip.address == gateway => {
+            invalid(format!("{gateway} is both address and gateway: give the address of the LAN's router"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn main_card(card: &CardDefinition) -> Checked {
+    if card.ip.is_some() || card.gateway.is_some() || card.mac.is_some() {
+        return invalid("only a card in a LAN has addresses of your choice: add --net with the name of a LAN".into());
+    }
     publish(&card.publish)?;
     at_most("rules", card.allow.len(), RULES_MAX)?;
     if !card.allow.is_empty() && !card.isolate {

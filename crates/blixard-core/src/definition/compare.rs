@@ -137,11 +137,9 @@ impl VmDefinition {
             max_loss: _,
         } = self;
         let disks = disks.iter().map(|DiskDefinition { size }| size);
-        let CardDefinition { network, publish: _, isolate, allow, outbound } = self.card();
-        let cards = network_cards.iter().map(|card| match sorted(&card.publish) {
-            ports if ports.is_empty() => "no ports".to_owned(),
-            ports => ports.join(" "),
-        });
+        let CardDefinition { network: _, publish, isolate, allow, outbound, ip: _, gateway: _, mac: _ } = self.card();
+        let ports = if publish.is_empty() { "no ports".to_owned() } else { sorted(publish).join(" ") };
+        let networks = network_cards.iter().map(|card| card.network.as_ref().unwrap_or(&Network::User));
 
         vec![
             Property::new("name", Now, [name]),
@@ -151,8 +149,11 @@ impl VmDefinition {
             Property::new("vcpus", NextStart, [vcpus]),
             Property::new("memory", NextStart, [memory]),
             Property::new("disks", Now, disks),
-            Property::new("network_cards", Now, cards),
-            Property::new("network_cards.network", NextStart, [network.unwrap_or(Network::User)]),
+            Property::new("network_cards", Now, [ports]),
+            Property::new("network_cards.network", NextStart, networks),
+            Property::new("network_cards.ip", NextStart, of_lans(network_cards, |card| card.ip)),
+            Property::new("network_cards.gateway", NextStart, of_lans(network_cards, |card| card.gateway)),
+            Property::new("network_cards.mac", NextStart, of_lans(network_cards, |card| card.mac)),
             Property::new("network_cards.isolate", Now, [isolate]),
             Property::new("network_cards.allow", Now, sorted(allow)),
             Property::new("network_cards.outbound", Now, [outbound]),
@@ -181,6 +182,10 @@ impl VmDefinition {
             Property::new("max_loss", Now, [self.max_loss()]),
         ]
     }
+}
+
+fn of_lans<T: fmt::Display>(cards: &[CardDefinition], value: fn(&CardDefinition) -> Option<T>) -> Vec<String> {
+    cards.iter().filter_map(|card| Some(format!("{} in {}", value(card)?, card.lan()?))).collect()
 }
 
 fn pairs(labels: &BTreeMap<String, String>) -> impl Iterator<Item = String> {

@@ -16,7 +16,10 @@ use crate::{
 pub struct RouterConfig {
     /// Subnet of the private network.
     pub subnet: Subnet,
-    /// VMs of this node.
+    /// Number of this node.
+    #[serde(default)]
+    pub node: u64,
+    /// VMs and clients of this node.
     pub guests: Vec<RoutedGuest>,
     /// Addresses of all VMs by their names, without the domain.
     pub names: BTreeMap<String, Ipv4Addr>,
@@ -24,12 +27,12 @@ pub struct RouterConfig {
     pub ports: Vec<ListenedPort>,
 }
 
-/// VM of a router's own node.
+/// VM or client of a router's own node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RoutedGuest {
-    /// The VM.
-    pub vm: VmId,
+    /// The VM. A client has none.
+    pub vm: Option<VmId>,
     /// Its address.
     pub address: Ipv4Addr,
     /// Destinations outside that it may reach.
@@ -38,6 +41,12 @@ pub struct RoutedGuest {
     pub grants: Option<Vec<Grant>>,
     /// Its ports for which other nodes may listen.
     pub remote_ports: BTreeSet<(Protocol, u16)>,
+    /// True if it has a card in a LAN.
+    #[serde(default)]
+    pub has_lan: bool,
+    /// True if such a card has its only default route.
+    #[serde(default)]
+    pub has_lan_gateway: bool,
 }
 
 /// Rule with the addresses of its VMs.
@@ -58,6 +67,9 @@ pub struct ListenedPort {
     pub port: PublishedPort,
     /// Address of the guest.
     pub guest: Ipv4Addr,
+    /// True if the guest has a card in a LAN, through which it would answer the address of a client.
+    #[serde(default)]
+    pub hides_clients: bool,
 }
 
 /// Nodes that packets of guests go to and come from.
@@ -87,9 +99,24 @@ impl RouterConfig {
     /// Returns a configuration with one isolated guest, `sample`, with which a router tests its host.
     pub fn sample(subnet: Subnet) -> Self {
         let address = subnet.address(0);
+        let (guests, names) = (vec![RoutedGuest::client(address)], [("sample".to_owned(), address)].into());
+        Self { subnet, guests, names, ..Self::default() }
+    }
+}
+
+impl RoutedGuest {
+    /// Describes a client. It reaches only VMs, and none of them can connect to it.
+    fn client(address: Ipv4Addr) -> Self {
         let (grants, remote_ports) = (Some(Vec::new()), BTreeSet::new());
-        let guest = RoutedGuest { vm: VmId([0; 16]), address, outbound: Outbound::None, grants, remote_ports };
-        Self { subnet, guests: vec![guest], names: [("sample".to_owned(), address)].into(), ports: Vec::new() }
+        Self {
+            vm: None,
+            address,
+            outbound: Outbound::None,
+            grants,
+            remote_ports,
+            has_lan: false,
+            has_lan_gateway: false,
+        }
     }
 }
 
@@ -103,13 +130,13 @@ impl State {
     /// Returns the configuration of a node's router and its routes, or none while the cluster has no private network.
     pub fn network_of(&self, me: NodeId) -> Option<(RouterConfig, MeshRoutes)> {
         let (subnet, node, members) = (self.network.subnet()?, self.nodes.get(&me)?, self.network_members());
-        let mut config = RouterConfig { subnet, ..RouterConfig::default() };
+        let mut config = RouterConfig { subnet, node: me.0, ..RouterConfig::default() };
         let mut routes = MeshRoutes { subnet, ..MeshRoutes::default() };
         for member in &members {
             let (address, is_here) = (member.address, member.node() == Some(me));
             config.names.insert(member.vm.name.to_string(), address);
             if is_here {
-                config.guests.push(routed_guest(member, &members));
+                config.guests.push(self.routed_guest(member, &members));
                 routes.local.insert(address);
             } else if let Some(host) = member.node().and_then(|host| self.nodes.get(&host)) {
                 routes.hosts.insert(address, host.endpoint);
@@ -122,13 +149,23 @@ impl State {
             for published in &member.definition.card().publish {
                 let target = (address, published.port.protocol, published.port.guest_port);
                 if published.at.as_ref().map_or(is_here, |nodes| nodes.include(node)) {
-                    config.ports.push(ListenedPort { port: published.port, guest: address });
+                    let hides_clients = member.definition.lan_cards().next().is_some();
+                    config.ports.push(ListenedPort { port: published.port, guest: address, hides_clients });
                     routes.listened.insert(target);
                 }
                 if let Some(nodes) = published.at.as_ref().filter(|_| is_here) {
                     let others = self.nodes.values().filter(|other| other.id != me && nodes.include(other));
                     routes.listeners.entry(target).or_default().extend(others.map(|other| other.endpoint));
                 }
+            }
+        }
+
+        for client in self.network.clients().values() {
+            if client.node == me {
+                config.guests.push(RoutedGuest::client(client.address));
+                routes.local.insert(client.address);
+            } else if let Some(host) = self.nodes.get(&client.node) {
+                routes.hosts.insert(client.address, host.endpoint);
             }
         }
         Some((config, routes))
@@ -141,20 +178,27 @@ impl State {
         };
         self.network.vms().filter_map(member).collect()
     }
-}
 
-fn routed_guest(member: &Member<'_>, members: &[Member<'_>]) -> RoutedGuest {
-    let card = member.definition.card();
-    let grant = |rule: &Allow| {
-        let sources: Vec<_> = members.iter().filter(|it| rule.admits(&it.definition)).map(|it| it.address).collect();
-        (!sources.is_empty()).then_some(Grant { sources, ports: rule.ports })
-    };
-    let remote = card.publish.iter().filter(|it| it.at.is_some());
-    RoutedGuest {
-        vm: member.vm.id,
-        address: member.address,
-        outbound: card.outbound,
-        grants: card.isolate.then(|| card.allow.iter().filter_map(grant).collect()),
-        remote_ports: remote.map(|it| (it.port.protocol, it.port.guest_port)).collect(),
+    fn routed_guest(&self, member: &Member<'_>, members: &[Member<'_>]) -> RoutedGuest {
+        let card = member.definition.card();
+        let grant = |rule: &Allow| {
+            let vms = members.iter().filter(|it| rule.admits(&it.definition)).map(|it| it.address);
+            let is_admitted = |key| self.clients.get(key).is_some_and(|client| rule.admits_client(&client.name));
+            let clients = self.network.clients().iter().filter(|(key, _)| is_admitted(*key)).map(|(_, it)| it.address);
+            let sources: Vec<_> = vms.chain(clients).collect();
+            (!sources.is_empty()).then_some(Grant { sources, ports: rule.ports })
+        };
+        let remote = card.publish.iter().filter(|it| it.at.is_some());
+        // A card after the main one was added later, and the guest may not have configured it yet.
+        let mut leading = member.definition.network_cards.iter().take_while(|card| card.lan().is_some());
+        RoutedGuest {
+            vm: Some(member.vm.id),
+            address: member.address,
+            outbound: card.outbound,
+            grants: card.isolate.then(|| card.allow.iter().filter_map(grant).collect()),
+            remote_ports: remote.map(|it| (it.port.protocol, it.port.guest_port)).collect(),
+            has_lan: member.definition.lan_cards().next().is_some(),
+            has_lan_gateway: leading.any(|card| card.ip.is_none() || card.gateway.is_some()),
+        }
     }
 }

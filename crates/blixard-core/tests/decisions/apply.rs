@@ -370,19 +370,20 @@ fn each_change_requires_its_role() {
     let admin_only = [
         &admin_only[..],
         &["AddRecipient", "RemoveRecipient", "RotateLogins", "ReportLogin", "AddTarget", "RemoveTarget"],
+        &["DefineLan", "DeleteLan"],
     ]
     .concat();
     let operator = [
         &operator[..],
         &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt", "AddJob", "DefineVmFrom"],
-        &["DefineVolume", "DeleteVolume", "FailOver"],
+        &["DefineVolume", "DeleteVolume", "FailOver", "ConnectClient"],
     ]
     .concat();
     let nodes_only = [
         &rare[..],
         &reported,
         &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk", "EndJob"],
-        &["SetReplicas", "ReportStorage", "Availability"],
+        &["SetReplicas", "ReportStorage", "Availability", "ReportNetworks"],
     ]
     .concat();
     let mut runner = TestRunner::deterministic();

@@ -171,7 +171,8 @@ proptest! {
                 | Change::RecordBoot { .. } | Change::Prefetch { .. } | Change::EndPrefetch { .. }
                 | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
-                | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_) => false,
+                | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
+                | Change::ReportNetworks { .. } => false,
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),

@@ -179,6 +179,10 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             holder: Some(HolderId([5; 16])),
             length_ms: 3_500,
         }),
+        crate::network::define_lan("lan", "br0", Some(20)),
+        Change::DeleteLan("lan".parse().unwrap()),
+        crate::network::offer(member, &["private", "lan"]),
+        Change::ConnectClient { node: member, session: 7 },
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -246,6 +250,10 @@ fn file_of(change: &Change) -> &'static str {
         Change::FailOver(_) => "fail_over",
         Change::ReportStorage { .. } => "report_storage",
         Change::Availability(_) => "availability",
+        Change::DefineLan(_) => "define_lan",
+        Change::DeleteLan(_) => "delete_lan",
+        Change::ReportNetworks { .. } => "report_networks",
+        Change::ConnectClient { .. } => "connect_client",
     }
 }
 

@@ -12,9 +12,11 @@ use blixard_core::VmId;
 use nix::fcntl::OFlag;
 use rustix::io::fcntl_dupfd_cloexec;
 
+use crate::bridge::Port;
+use crate::devices::TAP_FD;
 use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, Plan};
 use crate::process::Rights;
-use crate::router::{self, GuestRequest, NAMESPACE_FD, TAP_FD};
+use crate::router::{self, GuestRequest, NAMESPACE_FD};
 
 /// Opens the files and then the sockets of a plan, and adds `last`. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
 /// next number.
@@ -35,6 +37,11 @@ pub(super) fn tap(router: &Path, vm: Option<VmId>) -> Result<OwnedFd, String> {
         router::request(router, &request).map_err(|error| format!("get a tap from the router: {error}"))?;
     std::mem::forget(numbered(namespace, NAMESPACE_FD)?);
     numbered(tap, TAP_FD)
+}
+
+/// Creates a tap on a bridge of the host.
+pub(super) fn bridged_tap(port: &Port) -> Result<OwnedFd, String> {
+    numbered(port.open().map_err(|error| format!("connect the guest to its LAN: {error}"))?, port.descriptor)
 }
 
 fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedFd, String> {

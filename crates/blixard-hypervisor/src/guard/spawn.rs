@@ -23,6 +23,9 @@ pub(super) fn hypervisor(
     // The working directory is the VM's folder.
     let vm = std::env::current_dir().ok().and_then(|folder| folder.file_name()?.to_str()?.parse().ok());
     files.extend(plan.router.as_deref().map(|router| files::tap(router, vm)).transpose()?);
+    for port in &plan.bridge_ports {
+        files.push(files::bridged_tap(port)?);
+    }
     let run = Run { vm, epoch: plan.epoch, terms: plan.lease.clone(), monitor: pause_monitor };
 
     let (program, argv, rights) = (plan.program.clone(), plan.argv.clone(), isolation.rights.clone());

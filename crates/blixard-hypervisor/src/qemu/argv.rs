@@ -5,12 +5,12 @@ use std::path::Path;
 
 use super::drives::{Drives, disk_node};
 use super::machine::{Device, Machine};
+use crate::devices::TAP_FD;
 use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, SEED_FILE, VARIABLES_FILE};
 use crate::launch::Launch;
 use crate::observed::Accelerator;
 use crate::qmp::Settling;
 use crate::qmp::block::BlockNode;
-use crate::router::TAP_FD;
 use crate::spec::PortForward;
 
 /// Name of the channel to the guest agent.
@@ -145,8 +145,9 @@ impl Builder<'_> {
             }
             Device::NetworkCard { index, mac } => {
                 let card = launch.network_cards.get(index);
-                if card.is_some_and(|card| card.router.is_some()) {
-                    self.option("netdev", format!("tap,id=net{index},fd={TAP_FD}"));
+                let of_router = card.is_some_and(|card| card.router.is_some()).then_some(TAP_FD);
+                if let Some(tap) = launch.bridge_port(index).map(|port| port.descriptor).or(of_router) {
+                    self.option("netdev", format!("tap,id=net{index},fd={tap}"));
                 } else {
                     let ports = card.into_iter().flat_map(|card| &card.publish);
                     let rules: String = ports.map(|port| format!(",hostfwd={}", forward_rule(port))).collect();

@@ -47,7 +47,8 @@ impl QemuDriver {
         }
         if let Some(seed) = &launch.seed {
             let authority = launch.login_authority.as_deref();
-            seed::write(&folder.path().join(SEED_FILE), seed, authority).map_err(context("write the seed disk"))?;
+            seed::write(&folder.path().join(SEED_FILE), seed, authority, &launch.network_cards)
+                .map_err(context("write the seed disk"))?;
         }
         let firmware = launch.uefi.then(|| prepare_firmware(folder)).transpose()?;
 
@@ -75,6 +76,7 @@ impl QemuDriver {
             has_pause_monitor: true,
             lease: launch.lease.clone(),
             router: launch.network_cards.iter().find_map(|card| card.router.clone()),
+            bridge_ports: (0..launch.network_cards.len()).filter_map(|index| launch.bridge_port(index)).collect(),
         };
         folder.write_plan(&plan).map_err(context("write plan.json"))
     }

@@ -1,5 +1,7 @@
 //! Writes the first-boot configuration for cloud-init's NoCloud source: a FAT disk with the label CIDATA.
 
+mod network;
+
 use std::io::{self, Cursor, Write};
 use std::path::Path;
 
@@ -7,6 +9,7 @@ use data_encoding::BASE64_MIME;
 use serde_json::json;
 
 use crate::folder::replace_file;
+use crate::launch::NetworkCard;
 use crate::spec::{Seed, SeedFile};
 
 /// Size of the seed disk. It exceeds the largest user data, keys and files that a spec may have.
@@ -22,11 +25,11 @@ const LOGIN_SCRIPT: &str = include_str!("allow-login.sh");
 const AGENT_SCRIPT: &str = include_str!("install-guest-agent.sh");
 
 /// Writes the seed disk to `path`. See [`Equipment::login_authority`](crate::Equipment::login_authority) for `authority`.
-pub(crate) fn write(path: &Path, seed: &Seed, authority: Option<&str>) -> io::Result<()> {
-    replace_file(path, &disk(seed, authority)?)
+pub(crate) fn write(path: &Path, seed: &Seed, authority: Option<&str>, cards: &[NetworkCard]) -> io::Result<()> {
+    replace_file(path, &disk(seed, authority, cards)?)
 }
 
-fn disk(seed: &Seed, authority: Option<&str>) -> io::Result<Vec<u8>> {
+fn disk(seed: &Seed, authority: Option<&str>, cards: &[NetworkCard]) -> io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; SEED_BYTES]);
     let options = fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     ").volume_id(VOLUME_ID);
     fatfs::format_volume(&mut disk, options)?;
@@ -34,9 +37,13 @@ fn disk(seed: &Seed, authority: Option<&str>) -> io::Result<Vec<u8>> {
         let volume = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
         let root = volume.root_dir();
         root.create_file("meta-data")?.write_all(meta_data(seed).as_bytes())?;
+        let network = network::config(cards);
+        if let Some(network) = &network {
+            root.create_file("network-config")?.write_all(network.as_bytes())?;
+        }
         // NoCloud ignores a disk without this file.
         let user_data = seed.user_data.as_deref().unwrap_or("#cloud-config\n{}\n");
-        match files_config(seed, authority) {
+        match files_config(seed, authority, network.is_some()) {
             Some(files) if may_hide_files(user_data) => {
                 root.create_file("user-data")?.write_all(with_files(user_data, &files).as_bytes())?;
             }
@@ -77,7 +84,7 @@ fn is_mime(user_data: &str) -> bool {
 
 /// Returns the files as a cloud-init configuration. It goes into the vendor data if the user data allows that, so that
 /// the user data stays unchanged.
-fn files_config(seed: &Seed, authority: Option<&str>) -> Option<String> {
+fn files_config(seed: &Seed, authority: Option<&str>, has_lan: bool) -> Option<String> {
     let file = |file: &SeedFile| json!({ "path": file.path, "encoding": "b64", "content": file.content_base64 });
     let mut files: Vec<_> = seed.files.iter().map(file).collect();
     if let Some(authority) = authority {
@@ -92,7 +99,15 @@ fn files_config(seed: &Seed, authority: Option<&str>) -> Option<String> {
     if authority.is_some() {
         config["bootcmd"] = json!([["sh", "-c", LOGIN_SCRIPT]]);
     }
-    (!files.is_empty()).then(|| format!("#cloud-config\n{config}\n"))
+    if has_lan {
+        // A changed address then takes effect at the next start.
+        config["updates"] = json!({ "network": { "when": ["boot-new-instance", "boot"] } });
+    }
+    if files.is_empty() {
+        // The schema of cloud-init refuses an empty list.
+        config.as_object_mut()?.remove("write_files");
+    }
+    (!files.is_empty() || has_lan).then(|| format!("#cloud-config\n{config}\n"))
 }
 
 /// Combines the user data and the files as two parts of one MIME message. cloud-init joins their lists.
@@ -139,7 +154,7 @@ mod tests {
         let own = "#cloud-config\nwrite_files:\n- {path: /etc/grüße, content: a}\n";
         let files = vec![SeedFile { path: "/etc/app.conf".into(), content_base64: "bGV2ZWwgPSAz".into() }];
         let seed = Seed { user_data: Some(own.into()), files, ..Seed::default() };
-        let volume = open(disk(&seed, None).unwrap());
+        let volume = open(disk(&seed, None, &[]).unwrap());
         let message = read(&volume, "user-data");
         let parts: Vec<&str> = message.split("--part\n").skip(1).collect();
         let decoded = |part: &str| {
@@ -155,7 +170,7 @@ mod tests {
         // A multipart message becomes one part of the new message.
         let own =
             format!("Content-Type: multipart/mixed; boundary=\"part\"\nMIME-Version: 1.0\n\n--part\n\n{own}\n--part--");
-        let message = with_files(&own, &files_config(&seed, None).unwrap());
+        let message = with_files(&own, &files_config(&seed, None, false).unwrap());
         assert!(message.contains("boundary=\"part=\"\n\n--part=\nContent-Type: multipart/mixed"), "{message}");
     }
 
@@ -170,8 +185,8 @@ mod tests {
         for own in [mime.as_str(), "#cloud-config\nvendor_data: {enabled: false}\n", "#cloud-config-archive\n- a: b\n"]
         {
             let seed = Seed { user_data: Some(own.into()), files: files.clone(), ..Seed::default() };
-            let volume = open(disk(&seed, None).unwrap());
-            assert_eq!(read(&volume, "user-data"), with_files(own, &files_config(&seed, None).unwrap()));
+            let volume = open(disk(&seed, None, &[]).unwrap());
+            assert_eq!(read(&volume, "user-data"), with_files(own, &files_config(&seed, None, false).unwrap()));
             assert!(volume.root_dir().open_file("vendor-data").is_err(), "{own}");
         }
     }
@@ -191,7 +206,7 @@ mod tests {
                 },
             ],
         };
-        let bytes = disk(&seed, None).unwrap();
+        let bytes = disk(&seed, None, &[]).unwrap();
         let volume = open(bytes);
         assert_eq!(volume.volume_label(), "CIDATA");
         let read = |name: &str| read(&volume, name);

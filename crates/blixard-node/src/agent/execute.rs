@@ -148,9 +148,10 @@ impl Agent {
                 Some(launch)
             });
             let mut launch = launch.context("the vm no longer exists")?;
-            if let (Some(router), Some(card)) =
-                (agent.inner.network.prepare(vm).await?, launch.network_cards.last_mut())
-            {
+            if let (Some(router), Some(card)) = (
+                agent.inner.network.prepare(vm).await?,
+                launch.network_cards.iter_mut().find(|card| card.lan.is_none()),
+            ) {
                 (card.router, card.publish) = (Some(router), Vec::new());
             }
 

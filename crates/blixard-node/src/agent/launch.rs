@@ -10,7 +10,7 @@ use blixard_core::{
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
 use hypervisor::{
-    BaseDisk, Disk, InspectError, Kernel, Launch, LazyBase, NetworkCard, PortForward, SeedFile, SpecError,
+    BaseDisk, Disk, InspectError, Kernel, Lan, Launch, LazyBase, NetworkCard, PortForward, SeedFile, SpecError,
 };
 
 use crate::lazy::LazyDisks;
@@ -78,6 +78,14 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
     (launch.vcpus, launch.memory_mib) = (size.vcpus, size.memory_mib);
     for disk in &mut launch.disks {
         disk.may_create = !state.is_disk_made(id);
+    }
+    for (index, card) in definition.network_cards.iter().enumerate() {
+        let Some(name) = card.lan() else { continue };
+        let defined = state.lan(name).ok()?;
+        let mut lan = Lan::new(&defined.bridge, defined.vlan);
+        (lan.address, lan.gateway) = (card.ip, card.gateway);
+        launch.network_cards.insert(index, NetworkCard::new(card.lan_mac(id).0));
+        launch.network_cards[index].lan = Some(lan);
     }
     launch.volumes = listed_volumes(state, id);
     launch.uefi = mode.firmware == Firmware::Uefi;

@@ -21,7 +21,7 @@ pub(crate) use host::Host;
 pub use host::check_host;
 pub(crate) use net::{Net, Peer};
 pub(crate) use protection::Protection;
-pub(crate) use router::Router;
+pub(crate) use router::{Lan, Router};
 
 /// All collected facts about a node.
 #[derive(Debug, Clone)]

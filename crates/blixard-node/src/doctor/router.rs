@@ -1,6 +1,7 @@
-//! Checks of the router of a node's guests.
+//! Checks of the router and the bridges of a node's guests.
 
-use blixard_core::VmName;
+use blixard_core::{LanDefinition, VmName};
+use blixard_hypervisor::bridge::Problem;
 use blixard_router::control::StartError;
 
 use super::Finding;
@@ -19,6 +20,35 @@ pub(crate) struct Router {
     pub(crate) fallbacks: Vec<VmName>,
     /// Running VMs of the node whose definitions have the user-mode network.
     pub(crate) user_mode: Vec<VmName>,
+    pub(crate) lans: Vec<Lan>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Lan {
+    pub(crate) definition: LanDefinition,
+    /// True if the host has a device with the name of the bridge.
+    pub(crate) is_present: bool,
+    /// True if a VM of this node has a card in it.
+    pub(crate) is_used_here: bool,
+    /// True if any node can connect guests to it.
+    pub(crate) is_offered: bool,
+    /// The problems of a bridge that guests can be connected to, or the reason why they cannot.
+    pub(crate) usable: Result<Vec<Problem>, Problem>,
+}
+
+impl Lan {
+    fn findings(&self) -> Vec<Finding> {
+        let says = |text: &str| format!("network {}: {text}", self.definition.name);
+        let warning = |problem: &Problem| Finding::warning(CHECK, says(&problem.says), &problem.advice);
+        match &self.usable {
+            Ok(problems) if problems.is_empty() => vec![Finding::ok(CHECK, says(&self.definition.to_string()))],
+            Ok(problems) => problems.iter().map(warning).collect(),
+            Err(problem) if self.is_used_here => vec![Finding::failure(CHECK, says(&problem.says), &problem.advice)],
+            // Most LANs are at one site only.
+            Err(_) if self.is_offered && !self.is_present => Vec::new(),
+            Err(problem) => vec![warning(problem)],
+        }
+    }
 }
 
 impl Router {
@@ -53,6 +83,11 @@ impl Router {
             let says = format!("VM {name} was started without a router, and still has the user-mode network");
             Finding::warning(CHECK, says, format!("`blixard vm restart {name}`"))
         });
-        router.into_iter().chain(fallbacks).chain(ports).chain(user_mode)
+        router
+            .into_iter()
+            .chain(fallbacks)
+            .chain(ports)
+            .chain(user_mode)
+            .chain(self.lans.iter().flat_map(Lan::findings))
     }
 }

@@ -1,33 +1,29 @@
 //! Carries packets between this host's router and other nodes, whole, on QUIC streams.
 //!
 //! A node sends on a connection that it has dialled. Flows are spread over its streams, so that a lost packet delays few
-//! of them. A frame is its length and its send time, each in four bytes, then a virtio-net header and an IPv4 packet.
-//! Nothing here waits for a slow receiver: full queues drop.
+//! of them. Nothing here waits for a slow receiver: full queues drop.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_core::{EndpointId, MeshRoutes};
+use blixard_router::frames::{BATCH_BYTES, BaseDelay, Clock, Dropper, Frame};
 use blixard_runtime::metrics::Metrics;
 use blixard_runtime::tasks;
 use blixard_transport::{Connection, Handler, Protocol, RecvStream, Transport, handler};
 use bytes::Bytes;
+use tokio::io::BufReader;
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncReadExt, BufReader, Interest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::lateness::{BaseDelay, Dropper};
 use super::lock;
 use super::routes::{Flow, Routes};
 
-const FRAME_HEADER_BYTES: usize = 8;
-const VIRTIO_HEADER_BYTES: usize = 10;
-const PACKET_BYTES_MAX: usize = VIRTIO_HEADER_BYTES + u16::MAX as usize;
 /// Streams to one node: this many groups of sources, with as many streams each. A guest's flood fills only its group.
 const STREAMS_PER_GROUP: u64 = 16;
 /// Bytes that wait for one stream, and for all streams of this node.
@@ -35,8 +31,6 @@ const STREAM_QUEUE_BYTES: usize = 512 << 10;
 const QUEUES_BYTES: usize = 64 << 20;
 /// Memory of a queued packet beside its bytes.
 const PACKET_OVERHEAD_BYTES: usize = 128;
-/// Bytes of small packets that are written at once, and read at once.
-const BATCH_BYTES: usize = 16 << 10;
 const STREAM_IDLE: Duration = Duration::from_secs(30);
 
 /// Carrier of one node's packets. Clones share their state.
@@ -49,7 +43,7 @@ struct Inner {
     routes: Mutex<Routes>,
     device: RwLock<Option<Arc<AsyncFd<OwnedFd>>>>,
     reader: Mutex<Option<JoinHandle<()>>>,
-    begun: Instant,
+    clock: Clock,
 }
 
 /// Queue of one stream.
@@ -66,7 +60,7 @@ struct Queued {
 impl Mesh {
     pub(super) fn new(transport: Transport, metrics: Arc<Metrics>) -> Self {
         let (routes, device, reader) = Default::default();
-        Self(Arc::new(Inner { transport, metrics, routes, device, reader, begun: Instant::now() }))
+        Self(Arc::new(Inner { transport, metrics, routes, device, reader, clock: Clock::start() }))
     }
 
     pub(super) fn set_routes(&self, table: MeshRoutes) {
@@ -97,10 +91,6 @@ impl Mesh {
         handler(move |connection| mesh.clone().serve(connection))
     }
 
-    fn now_ms(&self) -> u32 {
-        self.0.begun.elapsed().as_millis() as u32
-    }
-
     fn count_drop(&self, reason: &'static str) {
         self.0.metrics.guest_packets_dropped.get_or_create(&[("reason", reason.into())]).inc();
     }
@@ -108,14 +98,9 @@ impl Mesh {
     async fn read_device(self, device: Arc<AsyncFd<OwnedFd>>) {
         let (hasher, space) = (RandomState::new(), Arc::new(Semaphore::new(QUEUES_BYTES)));
         let (mut queues, mut writers) = (HashMap::<(EndpointId, u64), Queue>::new(), JoinSet::new());
-        let mut buffer = vec![0; FRAME_HEADER_BYTES + PACKET_BYTES_MAX];
-        loop {
-            let read = |device: &OwnedFd| Ok(nix::unistd::read(device, &mut buffer[FRAME_HEADER_BYTES..])?);
-            let Ok(length) = device.async_io(Interest::READABLE, read).await else { return };
-            buffer[..4].copy_from_slice(&(length as u32).to_be_bytes());
-            buffer[4..8].copy_from_slice(&self.now_ms().to_be_bytes());
-            let frame = &buffer[..FRAME_HEADER_BYTES + length];
-            let Some(flow) = frame.get(FRAME_HEADER_BYTES + VIRTIO_HEADER_BYTES..).and_then(Flow::of) else { continue };
+        let mut frame = Frame::default();
+        while frame.read_device(&device, self.0.clock).await.is_ok() {
+            let Some(flow) = Flow::of(frame.packet()) else { continue };
 
             let receivers = lock(&self.0.routes).receivers(flow);
             if receivers.is_empty() {
@@ -140,7 +125,7 @@ impl Mesh {
                         (node, stream)
                     });
                 }
-                if queues[&(node, stream)].push(frame, &space).is_none() {
+                if queues[&(node, stream)].push(frame.bytes(), &space).is_none() {
                     self.count_drop("queue_full");
                 }
             }
@@ -188,26 +173,19 @@ impl Mesh {
     ) -> io::Result<()> {
         let node = EndpointId(*connection.remote_id().as_bytes());
         let (mut stream, mut dropper) = (BufReader::with_capacity(BATCH_BYTES, stream), Dropper::default());
-        let mut buffer = Vec::new();
+        let mut frame = Frame::default();
         loop {
-            let (length, sent_ms) = (stream.read_u32().await? as usize, stream.read_u32().await?);
-            if !(VIRTIO_HEADER_BYTES..=PACKET_BYTES_MAX).contains(&length) {
-                return Err(io::ErrorKind::InvalidData.into());
-            }
-            buffer.resize(buffer.len().max(length), 0);
-            let packet = &mut buffer[..length];
-            stream.read_exact(packet).await?;
-            self.0.metrics.guest_received_bytes.inc_by((FRAME_HEADER_BYTES + length) as u64);
+            let (sent_ms, now_ms) = (frame.read_stream(&mut stream).await?, self.0.clock.now_ms());
+            self.0.metrics.guest_received_bytes.inc_by(frame.bytes().len() as u64);
 
-            let now_ms = self.now_ms();
             let lateness_ms = lock(&base).lateness_ms(sent_ms, now_ms);
-            if !Flow::of(&packet[VIRTIO_HEADER_BYTES..]).is_some_and(|flow| lock(&self.0.routes).accept(node, flow)) {
+            if !Flow::of(frame.packet()).is_some_and(|flow| lock(&self.0.routes).accept(node, flow)) {
                 self.count_drop("refused");
             } else if dropper.drops(lateness_ms, now_ms, || round_trip(&connection)) {
                 self.count_drop("late");
             } else {
                 let device = self.0.device.read().unwrap_or_else(PoisonError::into_inner);
-                if device.as_ref().is_none_or(|device| nix::unistd::write(device.get_ref(), packet).is_err()) {
+                if device.as_ref().is_none_or(|device| frame.write_device(device).is_err()) {
                     self.count_drop("no_router");
                 }
             }

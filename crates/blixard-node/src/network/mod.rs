@@ -1,15 +1,17 @@
-//! This node's part in the private network of guests. [`blixard_router`] has the data path on the host.
+//! This node's part in the networks of guests. [`blixard_router`] has the data path on the host.
 //!
 //! ```text
 //! mod.rs        keeps the router and the routes equal to the state
 //! router.rs     starts or finds the router, configures it, and binds its published ports
 //! mesh.rs       carries packets between the router and other nodes
 //! routes.rs     decides where a packet goes, and which packets of other nodes are accepted
-//! lateness.rs   drops single packets of a stream that is late
+//! clients.rs    carries packets between the router and connected clients
+//! offers.rs     reports the networks that this host has, and keeps guests on their bridges
 //! ```
 
-mod lateness;
+mod clients;
 mod mesh;
+mod offers;
 mod router;
 mod routes;
 
@@ -21,13 +23,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_consensus::Raft;
-use blixard_core::{NodeId, Phase, Vm, VmId, VmName};
+use blixard_core::{EndpointId, NodeId, Phase, State, Vm, VmId, VmName};
 use blixard_hypervisor::LaunchError;
 use blixard_hypervisor::router::lacks_tap;
 use blixard_router::control::{Setup, StartError};
 use blixard_runtime::metrics::Metrics;
 use blixard_runtime::{backoff, tasks};
 use blixard_transport::{Handler, Transport};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::config::RouterSettings;
 use mesh::Mesh;
@@ -73,6 +77,16 @@ struct Inner {
     /// Held from a read of the state until the router has it, so that no older state follows a newer one.
     router: Option<Mutex<RouterProcess>>,
     status: Mutex<RouterStatus>,
+    /// Whether this host can run a router, once that is known.
+    can_route: watch::Sender<Option<bool>>,
+    /// Task that carries the packets of each client.
+    clients: tokio::sync::Mutex<BTreeMap<EndpointId, JoinHandle<()>>>,
+    metrics: Arc<Metrics>,
+}
+
+/// Returns true if the scheduler has to know which nodes can run a router.
+fn has_router_rules(state: &State) -> bool {
+    state.vms.values().any(|vm| state.definition(vm).card().needs_router())
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -87,10 +101,10 @@ impl GuestNetwork {
         let setup =
             Setup { exceptions: settings.exceptions()?, resolvers: settings.resolver_addresses()?, ..Setup::default() };
         let mesh = Mesh::new(transport, metrics.clone());
-        let router =
-            command.map(|command| RouterProcess::new(command, folder.clone(), vms.clone(), mesh.clone(), metrics));
-        let inner =
-            Inner { me, raft, setup, folder, vms, mesh, router: router.map(Mutex::new), status: Mutex::default() };
+        let router = command
+            .map(|command| RouterProcess::new(command, folder.clone(), vms.clone(), mesh.clone(), metrics.clone()));
+        let (router, (status, can_route, clients)) = (router.map(Mutex::new), Default::default());
+        let inner = Inner { me, raft, setup, folder, vms, mesh, router, status, can_route, clients, metrics };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -104,11 +118,15 @@ impl GuestNetwork {
         lock(&self.inner.status).clone()
     }
 
-    /// Follows the state, and replaces a router that has ended. Never returns.
+    /// Runs the tasks of the network. Never returns.
     pub(crate) async fn run(self) {
-        let mut applied = self.inner.raft.watch();
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.inner.raft.barrier()).await;
-        let mut failures = 0;
+        tokio::join!(self.keep_router(), self.keep_offers());
+    }
+
+    /// Follows the state, and replaces a router that has ended.
+    async fn keep_router(&self) {
+        let (mut applied, mut failures) = (self.inner.raft.watch(), 0);
         loop {
             applied.notice();
             let status = self.update().await;
@@ -201,7 +219,11 @@ impl GuestNetwork {
             let mut router = lock(inner.router.as_ref()?);
             let (config, routes) = inner.raft.read(|state| state.network_of(inner.me))?;
             inner.mesh.set_routes(routes);
-            let status = router.update(Setup { config, ..inner.setup.clone() });
+            let is_tested = *inner.can_route.borrow() != Some(true) && inner.raft.read(has_router_rules);
+            let status = router.update(Setup { config, ..inner.setup.clone() }, is_tested);
+            if let Some(can_route) = status.can_route() {
+                inner.can_route.send_if_modified(|known| known.replace(can_route) != Some(can_route));
+            }
             status.log_news(&std::mem::replace(&mut lock(&inner.status), status.clone()));
             Some(status)
         });

@@ -38,6 +38,14 @@ impl RouterStatus {
         Self { failure: Some(failure), ..Self::default() }
     }
 
+    /// Returns whether this host can run a router, if the update has shown that.
+    pub(super) fn can_route(&self) -> Option<bool> {
+        match self.failure {
+            Some(StartError::Unsupported(_)) => Some(false),
+            _ => self.watched.as_ref().map(|_| true),
+        }
+    }
+
     /// Waits for the end of the router.
     pub(super) async fn ended(&self) {
         match &self.watched {
@@ -88,10 +96,11 @@ impl RouterProcess {
         Self { command, folder, vms, mesh, metrics, running: None, unsupported: None }
     }
 
-    /// Gives the router a configuration. Starts one if there is none and the configuration needs it.
-    pub(super) fn update(&mut self, setup: Setup) -> RouterStatus {
-        let guests = setup.config.guests.len();
-        match self.configure(setup) {
+    /// Gives the router a configuration. Starts one if there is none, and either the configuration needs it or
+    /// `is_tested` is true.
+    pub(super) fn update(&mut self, setup: Setup, is_tested: bool) -> RouterStatus {
+        let guests = setup.config.guests.iter().filter(|guest| guest.vm.is_some()).count();
+        match self.configure(setup, is_tested) {
             Ok(ports) => RouterStatus {
                 failure: None,
                 ports,
@@ -104,6 +113,17 @@ impl RouterProcess {
                 RouterStatus { guests, ..RouterStatus::failed(failure) }
             }
         }
+    }
+
+    /// Returns a new device for a client, after an update with its address.
+    pub(super) fn client_device(&mut self, address: Ipv4Addr) -> io::Result<OwnedFd> {
+        let running = self.running.as_ref().ok_or_else(|| io::Error::other("the router does not run"))?;
+        running.connection.client(address).inspect_err(|error| {
+            // After a time limit, an answer may still arrive on the connection.
+            if error.kind() != io::ErrorKind::Other {
+                self.disconnect();
+            }
+        })
     }
 
     pub(super) fn stop(&mut self) -> io::Result<()> {
@@ -119,13 +139,13 @@ impl RouterProcess {
         self.mesh.detach();
     }
 
-    fn configure(&mut self, setup: Setup) -> Result<Vec<(ListenedPort, String)>, StartError> {
+    fn configure(&mut self, setup: Setup, is_tested: bool) -> Result<Vec<(ListenedPort, String)>, StartError> {
         if self.running.as_ref().is_some_and(Running::has_ended) {
             tracing::warn!("the guests' router has ended; starting another one");
             self.disconnect();
         }
         if self.running.is_none() {
-            let is_needed = !setup.config.guests.is_empty() || !setup.config.ports.is_empty();
+            let is_needed = is_tested || !setup.config.guests.is_empty() || !setup.config.ports.is_empty();
             let connection = match Connection::open(&self.folder) {
                 Ok(connection) => connection,
                 Err(_) if is_needed => self.start(setup.config.subnet)?,

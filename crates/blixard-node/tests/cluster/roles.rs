@@ -141,6 +141,11 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/vms/{name}/reach", Viewer),
     ("GET", "/v1/net/router", Viewer),
     ("POST", "/v1/net/restart", Admin),
+    ("GET", "/v1/lans", Viewer),
+    ("PUT", "/v1/lans/{name}", Admin),
+    ("DELETE", "/v1/lans/{name}", Admin),
+    ("POST", "/v1/net/join", Operator),
+    ("GET", "/v1/net/tunnel", Operator),
 ];
 
 /// Connects to a node, and retries until the node knows the key.

@@ -1,10 +1,13 @@
-//! `blixard net`: checks the network connection of a node's host, and explains the network of guests.
+//! `blixard net`: checks the network connection of a node's host, and manages the networks of guests.
+
+mod connect;
+mod lans;
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
 use blixard_api::Client;
-use blixard_core::{NodeId, Ports, Reachability, VmName};
+use blixard_core::{LanDefinition, LanName, NodeId, Ports, Reachability, VmName};
 use clap::Subcommand;
 
 use super::connect::NodeAddress;
@@ -12,6 +15,7 @@ use super::doctor;
 use super::output::{self, Output, Table};
 use super::peer::{milliseconds, path_name};
 use super::values;
+pub(super) use lans::wait_for_bridge;
 
 /// Commands of `blixard net`.
 #[derive(Debug, Subcommand)]
@@ -45,6 +49,45 @@ Exit codes: 0 if it can connect, 1 if not; others as for all commands.")]
         #[command(flatten)]
         output: Output,
     },
+    /// Create a LAN: guests join it through a bridge that their host has already.
+    #[command(after_help = "Examples:
+  blixard net create lan --bridge br0
+  blixard net create dmz --bridge br0 --vlan 20
+  blixard vm create nas --image debian --net lan")]
+    Create {
+        /// The name of the LAN.
+        #[arg(value_name = "NAME")]
+        name: LanName,
+        /// The name of the bridge, on each host that has one.
+        #[arg(long, value_name = "DEVICE")]
+        bridge: String,
+        /// Put the guests in this VLAN of the bridge, without tags.
+        #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..=4094))]
+        vlan: Option<u16>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the LANs, with the nodes that have their bridges.
+    #[command(after_help = "Examples:
+  blixard net list")]
+    List(Output),
+    /// Delete a LAN that no VM uses. Its bridges stay.
+    #[command(after_help = "Examples:
+  blixard net delete lan")]
+    Delete {
+        /// The name of the LAN.
+        #[arg(value_name = "NAME")]
+        name: LanName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Join the private network of the guests with this host, until Ctrl-C. It asks sudo for a network device.
+    #[command(after_help = "Examples:
+  blixard net connect
+  curl http://web.internal
+
+Without sudo, use `blixard vm forward`.")]
+    Connect,
     /// Replace the guests' router on a node, as after an upgrade. Connections to and from the outside are reset.
     #[command(after_help = "Examples:
   blixard net restart --node 3")]
@@ -84,6 +127,20 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCod
             output.show(&explained, text, |explained| vec![explained.reach.to.clone()])?;
             Ok(if explained.reach.is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
+        Verb::Create { name, bridge, vlan, output } => {
+            let lan = LanDefinition::new(name, bridge, vlan);
+            node.ask(async |client| lans::create(client, &lan, output).await).await.map(|()| ExitCode::SUCCESS)
+        }
+        Verb::List(output) => {
+            let views = node.ask(async |client| Ok(client.lans().await?)).await?;
+            lans::show(&views, output).map(|()| ExitCode::SUCCESS)
+        }
+        Verb::Delete { name, output } => {
+            node.ask(async |client| Ok(client.delete_lan(&name).await?)).await?;
+            output.show(&name, |name| format!("network {name} is deleted\n"), |name| vec![name.clone()])?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Verb::Connect => node.ask(async |client| connect::run(client).await).await.map(|()| ExitCode::SUCCESS),
         Verb::Restart { node: host, output } => {
             let host = node.ask(async |client| Ok(client.restart_router(host).await?)).await?;
             output.show(

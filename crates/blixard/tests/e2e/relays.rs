@@ -18,12 +18,12 @@ fn host_behind_nat(lab: &mut Lab, internet: Segment) -> Host {
 }
 
 /// Returns the URL of the relay on a host.
-fn relay_on(lab: &Lab, host: Host) -> String {
+pub(crate) fn relay_on(lab: &Lab, host: Host) -> String {
     format!("http://{}:3340/", lab.ipv4(host).unwrap())
 }
 
 /// Returns the relay of a node, as another node knows it.
-fn relay_of(cluster: &Cluster, by: usize, id: usize) -> Option<String> {
+pub(crate) fn relay_of(cluster: &Cluster, by: usize, id: usize) -> Option<String> {
     cluster.ask(by, &["cluster", "status", "--stale"])?["nodes"][id - 1]["relay_url"].as_str().map(str::to_owned)
 }
 

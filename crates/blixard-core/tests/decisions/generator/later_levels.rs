@@ -27,6 +27,10 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         2 => (any_vm(), 0_u64..3, any::<bool>())
             .prop_map(|(id, generation, is_exclusive)| Change::ReportLogin { id, generation, is_exclusive }),
         6 => crate::disks::any_report(),
+        1 => option::of(4093_u16..4096).prop_map(|vlan| crate::network::define_lan("lan", "br0", vlan)),
+        1 => Just(Change::DeleteLan("lan".parse().unwrap())),
+        1 => node_id().prop_map(|node| crate::network::offer(node, &["private", "lan"])),
+        1 => (node_id(), 0_u32..2).prop_map(|(node, session)| Change::ConnectClient { node, session }),
         14 => crate::points::any_change(),
         16 => storage::change(),
         6 => crate::availability::any_change(any_vm(), node_id()),
@@ -53,7 +57,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *by = Actor::Node(*node);
         }
         Change::ReportDelivery { .. } => *by = Actor::Node(first),
-        Change::ReportDisk { node, .. } => {
+        Change::ReportDisk { node, .. } | Change::ReportNetworks { node, .. } => {
             *node = nearest(&state.nodes, *node);
             *by = Actor::Node(*node);
         }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use axum::extract::State;
-use blixard_core::{EndpointId, EventKind, NodeId, Role};
+use blixard_core::{EndpointId, EventKind, Network, NodeId, Role};
 use futures::StreamExt;
 
 use super::response::Json;
@@ -11,7 +11,7 @@ use super::state::{HostChecks, Server};
 use super::view::margin;
 use super::{queue, reach};
 use crate::api::join::last_key_conflict;
-use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Net, Peer, Protection, Router, Transfer};
+use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Lan, Net, Peer, Protection, Router, Transfer};
 use blixard_api::{Fault, PingView, QueuedState, bootstrap};
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
@@ -78,7 +78,18 @@ async fn router(server: &Server) -> Router {
     let status = server.inner.network.status();
     let ports = status.ports.into_iter().map(|(_, reason)| reason).collect();
     let fallbacks = server.inner.network.fallbacks().await;
-    Router { fallbacks, failure: status.failure, ports, guests: status.guests, user_mode }
+    let mut lans = Vec::new();
+    for status in server.inner.network.lans().await.unwrap_or_default() {
+        let (me, name) = (server.inner.me, status.lan.name.clone());
+        lans.push(server.inner.raft.read(|state| Lan {
+            is_used_here: state.vms_in_lan(&name).any(|vm| vm.placement.is_some_and(|at| at.node == me)),
+            is_offered: state.nodes.keys().any(|node| state.lans.is_offered(*node, &Network::Lan(name.clone()))),
+            is_present: status.is_present,
+            usable: status.usable,
+            definition: status.lan,
+        }));
+    }
+    Router { lans, fallbacks, failure: status.failure, ports, guests: status.guests, user_mode }
 }
 
 async fn disks(server: &Server) -> Disks {

@@ -3,12 +3,10 @@
 use std::num::NonZeroU16;
 
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
-use blixard_api::headers::TUNNEL_UPGRADE;
+use axum::response::Response;
 use blixard_api::{AdjustedView, Fault, FaultKind, LogIn, LoginView};
 use blixard_core::{VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
-use http::{StatusCode, header};
 
 use super::body::Body;
 use super::forward::ById;
@@ -16,7 +14,7 @@ use super::outage::Source;
 use super::request::{Freshness, Path, Query};
 use super::response::Json;
 use super::state::Server;
-use super::tunnels::is_tunnel;
+use super::tunnels::{accepted, require_tunnel};
 use super::vm_lookup;
 use crate::login_authority;
 use blixard_runtime::clock;
@@ -48,9 +46,7 @@ pub(super) async fn screen(
 }
 
 async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> Result<Response, Fault> {
-    if !is_tunnel(&request) {
-        return Err(Fault::bad_request(format!("a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`")));
-    }
+    require_tunnel(&request)?;
     let (slot, agent) = (server.inner.tunnels.slot()?, server.inner.agent.clone());
     let guest = server.inner.tunnels.connect(&agent, vm, end).await.map_err(|error| fault(server, vm, error))?;
     let client = hyper::upgrade::on(request);
@@ -59,8 +55,7 @@ async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> 
             tracing::debug!(%vm, %error, "a tunnel failed");
         }
     });
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, TUNNEL_UPGRADE)];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+    Ok(accepted())
 }
 
 pub(super) async fn adjust(State(server): State<Server>, ById(vm): ById<VmId>) -> Result<Json<AdjustedView>, Fault> {

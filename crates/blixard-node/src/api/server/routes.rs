@@ -36,7 +36,7 @@ use blixard_api::{
     AdjustedView, AuditView, BackupLine, BlobView, CatalogView, ChangeView, ClientView, ClusterView, CollectedView,
     ComparedView, CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView,
     DocumentShareView, DocumentView, EntryView, EventView, ExplainView, FailoverView, Fault, FaultKind, HistoryView,
-    ImageView, JobView, LevelView, LimitsView, LogPage, LoginView, MountsView, NodeCacheView, NodeSharesView,
+    ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, NodeCacheView, NodeSharesView,
     NodeTransfersView, PathsView, PeerView, PingView, PointsView, ProgressView, PullView, RecipientView, RecoveryView,
     RelayedView, ReplicaView, RotationView, TargetView, TokenView, VerificationView, VmView, VolumeView, WhatIfView,
 };
@@ -835,6 +835,18 @@ fn table() -> Vec<Route> {
             json::<NodeId>,
         )
         .about(Node, "/net/restart"),
+        route(Viewer, Method::GET, "/v1/lans", network::list_lans, "List the LANs.", json::<Vec<LanView>>),
+        route(Admin, Method::PUT, "/v1/lans/{name}", network::put_lan, "Create or change a LAN.", json::<LanView>),
+        route(Admin, Method::DELETE, "/v1/lans/{name}", network::delete_lan, "Delete a LAN.", json::<()>),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/net/join",
+            network::join,
+            "Place the client in the private network.",
+            json::<blixard_api::JoinedNetworkView>,
+        ),
+        route(Operator, Method::GET, "/v1/net/tunnel", network::tunnel, "Carry the client's packets.", stream),
     ]
 }
 

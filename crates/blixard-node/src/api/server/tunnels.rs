@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
 use blixard_api::headers::TUNNEL_UPGRADE;
 use blixard_api::{Fault, FaultKind};
 use blixard_core::VmId;
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use blixard_transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
-use http::header;
+use http::{StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -29,6 +30,17 @@ const EXIT_TIME: Duration = Duration::from_millis(250);
 /// Returns true for a request that opens a tunnel.
 pub(super) fn is_tunnel(request: &Request) -> bool {
     request.headers().get(header::UPGRADE).is_some_and(|value| value == TUNNEL_UPGRADE)
+}
+
+pub(super) fn require_tunnel(request: &Request) -> Result<(), Fault> {
+    let refusal = || Fault::bad_request(format!("a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`"));
+    is_tunnel(request).then_some(()).ok_or_else(refusal)
+}
+
+/// Returns the response after which a tunnel begins.
+pub(super) fn accepted() -> Response {
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, TUNNEL_UPGRADE)];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 
 /// Tunnels of this node.

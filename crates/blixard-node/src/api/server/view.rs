@@ -266,6 +266,7 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
 
     let address = state.network.address(vm.id).filter(|_| definition.card().is_private());
     view.network = address.map(|address| blixard_api::PrivateCardView::new(address, definition.card()));
+    view.lans = definition.lan_cards().map(|(name, card)| blixard_api::LanCardView::new(vm.id, name, card)).collect();
 
     let points = state.points_of(vm.id);
     (view.snapshots, view.jobs) =

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use blixard_api::{Client, DefinitionView, VolumeView};
+use blixard_api::{Client, DefinitionView, LanView, VolumeView};
 use blixard_core::VmName;
 use clap::Args;
 
@@ -28,9 +28,10 @@ pub(in crate::cli) async fn run(node: NodeAddress, export: Export) -> anyhow::Re
     let read = async |client: &Client| {
         let volumes =
             client.volumes().await.or_else(|error| if error.needs_upgrade() { Ok(Vec::new()) } else { Err(error) });
-        Ok((export.select(client).await?, client.images().await?, volumes?))
+        let lans = client.lans().await.or_else(|error| if error.needs_upgrade() { Ok(Vec::new()) } else { Err(error) });
+        Ok((export.select(client).await?, client.images().await?, lans?, volumes?))
     };
-    let (views, images, mut volumes) = node.ask(read).await?;
+    let (views, images, mut lans, mut volumes) = node.ask(read).await?;
     if let Some(view) = views.iter().find(|view| view.lacks_user_data()) {
         let reason = format!("VM {} has user data, which the role viewer may not read", view.definition.name);
         bail!(Failure::new(Exit::Refused, reason).next_step("export as an operator, or select other VMs"));
@@ -46,7 +47,9 @@ pub(in crate::cli) async fn run(node: NodeAddress, export: Export) -> anyhow::Re
     let is_everything = export.names.is_empty() && export.labels.filters.is_empty();
     volumes.retain(|volume| is_everything || vms.iter().any(|vm| vm.volumes.contains(&volume.name)));
     let volumes = (!volumes.is_empty()).then(|| volumes.iter().map(VolumeView::definition).collect());
-    let content = Plain { project: None, images: Some(images.collect()), volumes, vms };
+    lans.retain(|lan| is_everything || vms.iter().any(|vm| lan.vms.contains(&vm.name)));
+    let networks = (!lans.is_empty()).then(|| lans.iter().map(LanView::definition).collect());
+    let content = Plain { project: None, images: Some(images.collect()), networks, volumes, vms };
     output::print(file::encode(&content)?.as_bytes())
 }
 

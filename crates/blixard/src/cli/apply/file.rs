@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
-use blixard_core::{ImageId, ImageName, VmDefinition, VolumeDefinition};
+use blixard_core::{ImageId, ImageName, LanDefinition, VmDefinition, VolumeDefinition};
 use blixard_node::decode_text;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ const TAB: &str = "  ";
 #[derive(Debug, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Blixard cluster file")]
-pub(super) struct Content<Image, Volume, Vm> {
+pub(super) struct Content<Image, Network, Volume, Vm> {
     /// Name that marks the VMs which this file creates, for `--prune`. Without a value, the absolute path of the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = LABEL_VALUE_CHARS_MAX), regex(pattern = TEXT_PATTERN))]
@@ -45,6 +45,9 @@ pub(super) struct Content<Image, Volume, Vm> {
     /// Images that the cluster must have. Others that it has need not be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) images: Option<Vec<Image>>,
+    /// LANs that the cluster must have. `--prune` never deletes one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) networks: Option<Vec<Network>>,
     /// Volumes that the cluster must have. `--prune` never deletes one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) volumes: Option<Vec<Volume>>,
@@ -71,7 +74,7 @@ pub(super) struct ImageEntry {
 }
 
 /// Content without positions.
-pub(super) type Plain = Content<ImageEntry, VolumeDefinition, VmDefinition>;
+pub(super) type Plain = Content<ImageEntry, LanDefinition, VolumeDefinition, VmDefinition>;
 
 /// File that was read.
 #[derive(Debug)]
@@ -83,6 +86,7 @@ pub(super) struct Source {
     /// Value of the project label; `None` for standard input without a `project`.
     pub(super) project: Option<String>,
     pub(super) images: Vec<Spanned<ImageEntry>>,
+    pub(super) networks: Vec<Spanned<LanDefinition>>,
     pub(super) volumes: Vec<Spanned<VolumeDefinition>>,
     pub(super) vms: Vec<Spanned<VmDefinition>>,
     /// Number of tabs that were replaced at the start of each line.
@@ -111,20 +115,33 @@ impl Source {
     fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
         let (text, tabs) = normalized(text);
         let (name, folder) = (name.to_owned(), PathBuf::from("."));
-        let mut source =
-            Self { name, folder, project: None, images: Vec::new(), volumes: Vec::new(), vms: Vec::new(), tabs };
+        let mut source = Self {
+            name,
+            folder,
+            project: None,
+            images: Vec::new(),
+            networks: Vec::new(),
+            volumes: Vec::new(),
+            vms: Vec::new(),
+            tabs,
+        };
         if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#') || line == "---") {
             bail!(Failure::usage(format!("{} is empty", source.name)).next_step("`vms: []` describes no VMs"));
         }
 
-        let content: Content<Spanned<ImageEntry>, Spanned<VolumeDefinition>, Spanned<VmDefinition>> =
-            decode(&text).map_err(|error| source.syntax_error(&error, &text))?;
+        let content: Content<
+            Spanned<ImageEntry>,
+            Spanned<LanDefinition>,
+            Spanned<VolumeDefinition>,
+            Spanned<VmDefinition>,
+        > = decode(&text).map_err(|error| source.syntax_error(&error, &text))?;
         (source.project, source.images, source.vms) =
             (content.project, content.images.unwrap_or_default(), content.vms);
-        source.volumes = content.volumes.unwrap_or_default();
+        (source.networks, source.volumes) = (content.networks.unwrap_or_default(), content.volumes.unwrap_or_default());
 
         source
             .check_unique("image", source.images.iter().map(|image| (image.value.name.as_str(), image.referenced)))?;
+        source.check_unique("network", source.networks.iter().map(|it| (it.value.name.as_str(), it.referenced)))?;
         source.check_unique("volume", source.volumes.iter().map(|it| (it.value.name.as_str(), it.referenced)))?;
         source.check_unique("VM", source.vms.iter().map(|vm| (vm.value.name.as_str(), vm.referenced)))?;
         Ok(source)
@@ -364,7 +381,7 @@ mod tests {
             let mut vm = VmDefinition::new("007".parse().unwrap(), "1e3".parse().unwrap());
             vm.first_boot.user_data = Some(text.clone());
             vm.labels.insert(text.clone(), text.clone());
-            let content = Plain { project: None, images: None, volumes: None, vms: vec![vm] };
+            let content = Plain { project: None, images: None, networks: None, volumes: None, vms: vec![vm] };
             assert_eq!(vms(&encode(&content).unwrap()), content.vms, "{text:?}");
         }
     }

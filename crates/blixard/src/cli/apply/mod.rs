@@ -6,6 +6,7 @@
 
 mod export;
 mod file;
+mod networks;
 mod plan;
 mod text;
 mod volumes;
@@ -81,10 +82,11 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
         if let Some(names) = plan.erased_names() {
             apply.confirmation.ask(&format!("This erases the disk of {names}. Continue?")).await?;
         }
-        if !plan.images.is_empty() || !plan.volumes.is_empty() {
+        if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() {
             write::import_images(client, &source, &plan).await?;
+            networks::write(client, &plan.networks, false).await?;
             volumes::write(client, &plan.volumes, false).await?;
-            // The node can check the VMs of these images and volumes only now.
+            // The node can check the VMs of these images, networks and volumes only now.
             plan.check_unchecked(client, &source).await?;
         }
 

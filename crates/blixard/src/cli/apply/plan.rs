@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::{Client, ClientError, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition};
-use blixard_core::{Difference, ImageId, ImageName, VmDefinition, VmName, VolumeName};
+use blixard_core::{Difference, ImageId, ImageName, LanName, VmDefinition, VmName, VolumeName};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_saphyr::{Location, Spanned};
@@ -11,6 +11,7 @@ use serde_saphyr::{Location, Spanned};
 use super::super::output;
 use super::super::vm::retry::{RETRY_TIMEOUT, retry};
 use super::file::{ImageEntry, Source};
+use super::networks::{self, NetworkStep};
 use super::volumes::{self, VolumeStep};
 use super::{Apply, PROJECT_LABEL};
 use crate::failure::{Exit, Failure};
@@ -18,14 +19,16 @@ use crate::failure::{Exit, Failure};
 /// Dry runs that wait for their answers at the same time.
 const DRY_RUNS_MAX: usize = 16;
 
-/// Images and volumes that the cluster does not have yet.
-type Missing = (BTreeSet<ImageName>, BTreeSet<VolumeName>);
+/// Images, LANs and volumes that the cluster does not have yet.
+type Missing = (BTreeSet<ImageName>, BTreeSet<LanName>, BTreeSet<VolumeName>);
 
 /// What `apply` does, or has done.
 #[derive(Debug, Serialize)]
 pub(super) struct Plan {
     /// Images to import.
     pub(super) images: Vec<ImageName>,
+    /// LANs to create or change.
+    pub(super) networks: Vec<NetworkStep>,
     /// Volumes to create or change.
     pub(super) volumes: Vec<VolumeStep>,
     /// VMs in the order of the file, then those to delete.
@@ -84,6 +87,7 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
     let step = |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
     let mut plan = Plan {
         images,
+        networks: networks::plan(client, source).await?,
         volumes: volumes::plan(client, source).await?,
         vms: source.vms.iter().map(step).collect(),
         left_over: Vec::new(),
@@ -102,7 +106,8 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
     }
 
     let new_volumes = plan.volumes.iter().filter(|step| step.is_new).map(|step| step.definition.name.clone());
-    let missing = (plan.images.iter().cloned().collect(), new_volumes.collect());
+    let lans = plan.networks.iter().map(|step| step.definition.name.clone());
+    let missing = (plan.images.iter().cloned().collect(), lans.collect(), new_volumes.collect());
     plan.check(client, source, &missing).await?;
     Ok(plan)
 }
@@ -213,7 +218,7 @@ impl Step {
     }
 
     /// Has the node check the step, and keeps its answer.
-    async fn check(&mut self, client: &Client, (images, volumes): &Missing) -> Result<(), ClientError> {
+    async fn check(&mut self, client: &Client, (images, lans, volumes): &Missing) -> Result<(), ClientError> {
         if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
             let mut conditions = DeleteDefinition::expecting(old);
             conditions.dry_run = true;
@@ -222,13 +227,17 @@ impl Step {
 
         if let Some((request, _)) = &self.request {
             let lacks_volume = request.definition.volumes.iter().any(|name| volumes.contains(name));
-            if lacks_volume || request.only_new && images.contains(&request.definition.image) {
+            let lacks_lan = request.definition.lan_cards().any(|(name, _)| lans.contains(name));
+            if lacks_lan || lacks_volume || request.only_new && images.contains(&request.definition.image) {
                 return Ok(());
             }
             let mut request = request.clone();
             request.dry_run = true;
             if let Some(old) = &self.old {
-                // The old VM still has the name and its volumes.
+                // The old VM still has the name, its addresses and its volumes.
+                for card in &mut request.definition.network_cards {
+                    (card.ip, card.gateway, card.mac) = (None, None, None);
+                }
                 request.definition.volumes.retain(|name| !old.definition.volumes.contains(name));
                 request.definition.name = old.id.to_string().parse().expect("hexadecimal digits are a name");
             }

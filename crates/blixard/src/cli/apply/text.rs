@@ -35,13 +35,17 @@ pub(super) fn done(plan: &Plan) -> String {
 
 fn describe(plan: &Plan, [import, create, change]: [&str; 3], verb: impl Fn(&Step) -> &'static str) -> String {
     let mut lines: Vec<String> = plan.images.iter().map(|image| format!("image {image}: {import}")).collect();
+    for step in &plan.networks {
+        let (lan, verb) = (&step.definition, if step.is_new { create } else { change });
+        lines.push(format!("network {}: {verb} ({lan})", lan.name));
+    }
     for step in &plan.volumes {
         let (VolumeDefinition { name, size, replicas, .. }, verb) =
             (&step.definition, if step.is_new { create } else { change });
         lines.push(format!("volume {name}: {verb} (size {size}, replicas {replicas})"));
     }
     for step in plan.vms.iter().filter(|step| step.action != Action::None || !step.warnings.is_empty()) {
-        let unchecked = if step.checked { "" } else { " (checked once its image and volumes exist)" };
+        let unchecked = if step.checked { "" } else { " (checked once its image, networks and volumes exist)" };
         lines.push(format!("vm {}: {}{unchecked}", step.name, verb(step)));
         lines.extend(step.differences.iter().map(|difference| format!("  {}", difference_text(difference))));
         lines.extend(step.warnings.iter().map(|warning| format!("  warning: {}", output::clean(warning))));

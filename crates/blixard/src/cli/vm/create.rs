@@ -161,7 +161,7 @@ impl Settings {
 
         let edits = self.properties.read()?;
         self.released.change().edit(&mut definition)?;
-        edits.edit(&mut definition)?;
+        edits.edit(&mut definition, true)?;
 
         let mut request = PutDefinition::new(definition);
         (request.only_new, request.unchecked_user_data) = (true, edits.has_unchecked_user_data());

@@ -1,6 +1,7 @@
 //! `blixard vm`: create, run and watch virtual machines.
 
 mod arguments;
+mod cards;
 pub(super) mod console;
 mod copy;
 mod create;

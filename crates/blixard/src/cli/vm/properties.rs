@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
 use blixard_core::{
-    Allow, BackupPolicy, ConfigSource, Firmware, FirstBoot, Network, NodeId, Outbound, Retention, Rpo, Schedule,
-    Strategy, TargetName, VmChange, VmDefinition, VolumeName,
+    Allow, BackupPolicy, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, Retention, Rpo, Schedule, Strategy,
+    TargetName, VmChange, VmDefinition, VolumeName,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 
 use super::super::output;
 use super::super::values::{self, Label};
+use super::cards::Cards;
 use super::{ssh_keys, user_data};
 use crate::failure::Failure;
 
@@ -131,9 +132,8 @@ pub(super) struct Properties {
     /// Let such a restart lose at most this time of writes, from 1s to 24h. Default: 5m.
     #[arg(long, value_name = "TIME")]
     max_loss: Option<Rpo>,
-    /// Connect the VM to the network of all guests (private), or to a NAT of its own (user). Default: private.
-    #[arg(long = "net", value_name = "NETWORK")]
-    network: Option<Network>,
+    #[command(flatten)]
+    cards: Cards,
     /// Refuse connections from other VMs, except those of --allow, until --isolate=off.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
@@ -185,7 +185,7 @@ impl Edits<'_> {
     }
 
     /// Sets the properties whose flags were given.
-    pub(super) fn edit(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
+    pub(super) fn edit(&self, definition: &mut VmDefinition, is_new: bool) -> anyhow::Result<()> {
         let Self { flags, files } = self;
         definition.protect = flags.protect.unwrap_or(definition.protect);
 
@@ -222,8 +222,9 @@ impl Edits<'_> {
             }
         }
 
+        flags.cards.edit(definition, is_new)?;
         let card = definition.card_mut();
-        (card.network, card.outbound) = (flags.network.or(card.network), flags.outbound.unwrap_or(card.outbound));
+        card.outbound = flags.outbound.unwrap_or(card.outbound);
         card.isolate = flags.isolate.unwrap_or(card.isolate);
         if flags.isolate == Some(false) {
             card.allow.clear();

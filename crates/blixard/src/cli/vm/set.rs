@@ -135,7 +135,7 @@ impl Set {
             let mut request = PutDefinition::new(released.clone()).expecting(&read);
             self.unset.iter().for_each(|property| property.reset(&mut request.definition));
             self.edit_card(&mut request.definition)?;
-            changes.edits.edit(&mut request.definition)?;
+            changes.edits.edit(&mut request.definition, false)?;
             request.unchecked_user_data = changes.edits.has_unchecked_user_data();
 
             let error = match client.put_definition(&self.name, &request).await {

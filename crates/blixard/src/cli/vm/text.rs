@@ -195,8 +195,11 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         [] => "from all VMs".to_owned(),
         rules => format!("except {}", rules.join(", ")),
     });
+    let lans =
+        options.lans.iter().map(|it| format!("{} ({}, {})", it.network, it.ip.as_deref().unwrap_or("dhcp"), it.mac));
     for (name, value) in [
         ("network", card.map(|card| format!("{}, {}.internal", card.address, view.name)).unwrap_or_default()),
+        ("lan", Vec::from_iter(lans).join(", ")),
         ("isolated", allowed.unwrap_or_default()),
         ("outbound", card.map(|card| card.outbound.clone()).filter(|it| it != "all").unwrap_or_default()),
         ("description", options.description.clone()),

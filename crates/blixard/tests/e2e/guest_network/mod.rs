@@ -1,6 +1,8 @@
 //! Real guests in the private network, on hosts of a lab.
 
 mod bench;
+mod lan;
+mod laptop;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -8,7 +10,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard_lab::{Family, Link, Nat};
+use blixard_lab::{Family, Firewall, Link, Nat};
 use nix::sys::signal::{Signal, kill};
 
 use crate::cluster::{Cluster, Plan};
@@ -17,6 +19,7 @@ use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
 use crate::partition::term;
 use crate::program::{as_text, eventually, eventually_within};
 use crate::random::number_in;
+use crate::relays::{relay_of, relay_on};
 use bench::{Guest, RESOLVED, connect, echoes, serve_outside};
 
 fn on_host(cluster: &Cluster, node: usize, script: &str) {
@@ -133,6 +136,35 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
     wait_for_process_end(last);
 }
 
+fn sends_large_packets_to_db(web: &mut Guest) {
+    web.says("ping -c 1 -s 1500 db.internal", "1 packets received");
+    // Each command has a time limit, so the data is sent in parts.
+    for _ in 0..number_in("BLIXARD_E2E_ROUNDS").unwrap_or(4).div_ceil(4) {
+        web.says("head -c 4194304 /dev/zero | nc db 7 | tr -d '0-9.\\n' | wc -c", "4194304");
+    }
+}
+
+#[test]
+fn guests_talk_through_a_relay() {
+    let _permits = GuestPermits::acquire(2);
+    let (mut lab, internet) = new_lab(Family::V4);
+    let hosts = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
+    let relay = relay_on(&lab, hosts[0]);
+    lab.set_firewall(hosts[1], Firewall::NoUdp).unwrap();
+    let mut cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts);
+    (1..=2).for_each(|node| on_host(&cluster, node, "ip link set eth0 mtu 1280"));
+    cluster.spawn_with(1, &["--bind", ANY_ADDRESS], &[("BLIXARD_RELAY_SERVE", &relay)]);
+    cluster.wait_ready(1);
+    eventually("the relay of node 1", || relay_of(&cluster, 1, 1));
+    cluster.spawn_with(2, &["--bind", ANY_ADDRESS], &[]);
+    cluster.wait_complete();
+
+    let [mut web, _db] = Guest::start(&cluster, ["web --node 1", "db --node 2"]);
+    eventually("a path", || web.run("ping -c 1 -W 1 db.internal").contains("1 packets received").then_some(()));
+    sends_large_packets_to_db(&mut web);
+    assert!(cluster.line("net explain web db:7").ends_with(0).stdout.contains("relay"));
+}
+
 #[test]
 fn guests_behind_nats_talk_by_name_within_their_rules() {
     let _permits = GuestPermits::acquire(2);
@@ -154,9 +186,7 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
     // Both are behind symmetric NATs, so the first node carries their packets.
     eventually("a path", || web.run("ping -c 1 -W 1 db.internal").contains("1 packets received").then_some(()));
     web.says("wget -qO- db", "hello from db");
-    web.says("ping -c 1 -s 1500 db.internal", "1 packets received");
-    let mib = number_in("BLIXARD_E2E_ROUNDS").unwrap_or(4);
-    web.says(&format!("head -c {} /dev/zero | nc db 7 | tr -d '0-9.\\n' | wc -c", mib << 20), &(mib << 20).to_string());
+    sends_large_packets_to_db(&mut web);
 
     // A client of the public host reaches the guest at home.
     let published = SocketAddr::new(cluster.ip(1), 7007);
@@ -184,12 +214,15 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
     };
     assert!(still_echoes(&mut web));
     let router = cluster.router(3).unwrap();
+    db.run("(while sleep 0.3; do nslookup -type=a web.internal >/dev/null; echo $? >>/tmp/dns; done) </dev/null &\n:");
     for _ in 0..number_in("BLIXARD_E2E_ROUNDS").unwrap_or(1) {
         cluster.kill(&[3]);
         cluster.spawn_with(3, &["--bind", ANY_ADDRESS], &[]);
         cluster.wait_ready(3);
         assert!(still_echoes(&mut web) && echoes(&outside) && is_alive(router));
     }
+    db = Guest::open(&cluster, "db", 1);
+    assert_eq!(db.run("until [ -s /tmp/dns ]; do sleep 0.1; done; sort -u /tmp/dns"), "0");
     kill(router, Signal::SIGKILL).unwrap();
     assert!(still_echoes(&mut web) && echoes(&outside));
 
@@ -197,7 +230,6 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
     web.says("wget -qO- db", "refused");
     assert!(still_echoes(&mut web) && echoes(&outside));
     web.says(&format!("probe udp {} 7 9", db.address), " bytes");
-    db = Guest::open(&cluster, "db", 1);
     db.says(&format!("wget -qO- web; probe udp {} 7 9", web.address), "hello from web");
     let allowed = cluster.line("net explain web db:7").ends_with(0).stdout;
     assert!(allowed.starts_with("yes: db has the rule tier=app:7/tcp") && allowed.contains("path"), "{allowed}");
@@ -256,8 +288,9 @@ fn floods_of_one_guest_harm_neither_others_nor_the_cluster() {
     let cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts).started();
     let [mut loud, mut quiet] = Guest::start(&cluster, ["loud --node 1", "quiet --node 2 --publish 7007:7@1"]);
     let (before, packets) = (term(&cluster, 1), number_in("BLIXARD_E2E_ROUNDS").unwrap_or(20) * 1000);
-    let (mut stream, _) =
+    let (mut stream, seen) =
         eventually("a connection", || cluster.on_host(1, || connect((Ipv4Addr::LOCALHOST, 7007).into())).ok());
+    assert_eq!(seen, "198.19.0.1");
 
     loud.run(&format!("probe flood {} 9 {packets} 1", quiet.address));
     loud.run(&format!("probe flood {outside} 10000 {packets} 50000"));
@@ -293,8 +326,9 @@ fn a_host_without_a_router_falls_back_and_refuses_rules() {
     let doctor = cluster.line("doctor --node 1").stdout;
     assert!(doctor.contains("cannot run the router") && doctor.contains("nftables"), "{doctor}");
     assert!(cluster.line("net explain web web:7").ends_with(1).stdout.contains("node 1 has no router"));
-    let refused = cluster.line("vm create db --image probe --memory 160M --isolate --restart never");
-    assert!(refused.stderr.contains("need a router, which this host cannot run"), "{refused:?}");
+    let waiting = cluster.line("vm create db --image probe --memory 160M --isolate --timeout 3s");
+    assert!(waiting.stderr.contains("has no router for the rules and ports"), "{waiting:?}");
+    cluster.line("vm delete db").ends_with(0);
 
     // The host is repaired, but the guest keeps its network until its restart.
     std::fs::remove_file(programs.path().join("nft")).unwrap();

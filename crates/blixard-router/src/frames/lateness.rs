@@ -11,14 +11,14 @@ const BASE_PERIOD_MS: u32 = 30_000;
 
 /// Shortest delay of one connection's packets. It includes the difference between the clocks of both nodes.
 #[derive(Debug, Default)]
-pub(super) struct BaseDelay {
+pub struct BaseDelay {
     /// Start of this period, and the shortest delays in it and in the last one.
     periods: Option<(u32, [u32; 2])>,
 }
 
 impl BaseDelay {
     /// Returns the time by which a packet is late. Clocks count milliseconds, and wrap.
-    pub(super) fn lateness_ms(&mut self, sent_ms: u32, now_ms: u32) -> u32 {
+    pub fn lateness_ms(&mut self, sent_ms: u32, now_ms: u32) -> u32 {
         let delay = now_ms.wrapping_sub(sent_ms);
         let (since_ms, shortest) = self.periods.get_or_insert((now_ms, [delay; 2]));
         if now_ms.wrapping_sub(*since_ms) > BASE_PERIOD_MS {
@@ -34,14 +34,14 @@ impl BaseDelay {
 
 /// Decision on the packets of one stream.
 #[derive(Debug, Default)]
-pub(super) struct Dropper {
+pub struct Dropper {
     /// Time from which packets have been late, or that of the last drop since then.
     late_since_ms: Option<u32>,
 }
 
 impl Dropper {
     /// Returns true for one packet in each interval in which all are late. So the burst after a loss passes.
-    pub(super) fn drops(&mut self, lateness_ms: u32, now_ms: u32, round_trip: impl FnOnce() -> Duration) -> bool {
+    pub fn drops(&mut self, lateness_ms: u32, now_ms: u32, round_trip: impl FnOnce() -> Duration) -> bool {
         let limit_ms =
             if lateness_ms < LATE_MS_MIN { LATE_MS_MIN } else { LATE_MS_MIN.max(round_trip().as_millis() as u32 * 2) };
         if lateness_ms < limit_ms {

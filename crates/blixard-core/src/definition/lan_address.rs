@@ -1,0 +1,69 @@
+//! Addresses of a card in a LAN.
+
+use std::net::Ipv4Addr;
+
+use super::text::{Text, shortened};
+
+/// IPv4 address with the length of its network's prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LanAddress {
+    /// The address.
+    pub address: Ipv4Addr,
+    /// Length of the prefix, from 1 to 32.
+    pub bits: u8,
+}
+
+/// Hardware address of one card.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MacAddress(pub [u8; 6]);
+
+impl LanAddress {
+    /// Returns true for the addresses of its network.
+    pub fn contains(self, other: Ipv4Addr) -> bool {
+        (self.address.to_bits() ^ other.to_bits()) & !self.host_mask() == 0
+    }
+
+    fn host_mask(self) -> u32 {
+        u32::MAX.checked_shr(self.bits.into()).unwrap_or(0)
+    }
+
+    /// Returns false for the address of the network itself, for its broadcast address, and for those of no card.
+    fn is_of_a_host(self) -> bool {
+        let host = self.address.to_bits() & self.host_mask();
+        (self.bits > 30 || host != 0 && host != self.host_mask())
+            && !matches!(self.address.octets()[0], 0 | 127 | 224..)
+    }
+}
+
+impl Text for LanAddress {
+    const EXPECTED: &str = "a host's IPv4 address with the length of its prefix, such as 192.168.1.50/24";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let read =
+            |(address, bits): (&str, &str)| Some(Self { address: address.parse().ok()?, bits: bits.parse().ok()? });
+        let parsed = text.split_once('/').and_then(read).filter(|it| (1..=32).contains(&it.bits) && it.is_of_a_host());
+        parsed.ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+    }
+
+    fn text(&self) -> String {
+        format!("{}/{}", self.address, self.bits)
+    }
+}
+
+impl Text for MacAddress {
+    const EXPECTED: &str = "the hardware address of one card, such as 52:54:00:12:34:56, whose first byte is even";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let is_byte = |part: &str| part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let byte = |part: &str| u8::from_str_radix(part, 16).ok().filter(|_| is_byte(part));
+        let bytes = text.splitn(7, [':', '-']).map(byte).collect::<Option<Vec<u8>>>();
+        let parsed =
+            bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok()).filter(|it| it[0] & 1 == 0 && *it != [0; 6]);
+        parsed.map(Self).ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+    }
+
+    fn text(&self) -> String {
+        self.0.map(|byte| format!("{byte:02x}")).join(":")
+    }
+}

@@ -1,0 +1,78 @@
+//! Flags that choose the network cards of a VM.
+
+use std::net::Ipv4Addr;
+
+use blixard_core::{CardDefinition, LanAddress, MacAddress, Network, VmDefinition};
+use clap::Args;
+
+use crate::failure::Failure;
+
+#[derive(Debug, Clone, Default, PartialEq, Args)]
+pub(super) struct Cards {
+    /// Connect the VM to the network of all guests (private), or to a NAT of its own (user). Default: private. The name
+    /// of a LAN adds a card in it. May be repeated; the VM leaves the LANs that are not named.
+    #[arg(long = "net", value_name = "NETWORK")]
+    networks: Vec<Network>,
+    /// Give the card in the first LAN a static address, as in 192.168.1.50/24, or `dhcp`. Default: dhcp.
+    #[arg(long, value_name = "ADDRESS/BITS", value_parser = addressing)]
+    ip: Option<Addressing>,
+    /// Set the default gateway for --ip. Without one, the guest reaches the outside through its host.
+    #[arg(long, value_name = "ADDRESS")]
+    gateway: Option<Ipv4Addr>,
+    /// Set the hardware address of the card in the first LAN. Default: a random one.
+    #[arg(long, value_name = "MAC")]
+    mac: Option<MacAddress>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Addressing {
+    Dhcp,
+    Static(LanAddress),
+}
+
+fn addressing(text: &str) -> Result<Addressing, String> {
+    if text.eq_ignore_ascii_case("dhcp") { Ok(Addressing::Dhcp) } else { text.parse().map(Addressing::Static) }
+}
+
+impl Cards {
+    /// Changes the cards as the flags say. Those that stay keep their order.
+    pub(super) fn edit(&self, definition: &mut VmDefinition, is_new: bool) -> Result<(), Failure> {
+        if self.networks.contains(&Network::Private) && self.networks.contains(&Network::User) {
+            return Err(Failure::usage("a VM cannot be in both the networks private and user").next_step("name one"));
+        }
+        let cards = &mut definition.network_cards;
+        if !self.networks.is_empty() {
+            cards.retain(|card| card.lan().is_none() || card.network.iter().any(|own| self.networks.contains(own)));
+        }
+        for network in &self.networks {
+            let main = cards.iter().position(|card| card.lan().is_none()).unwrap_or(0);
+            if !matches!(network, Network::Lan(_)) {
+                cards[main].network = Some(network.clone());
+            } else if cards.iter().all(|card| card.network.as_ref() != Some(network)) {
+                let mut card = CardDefinition::default();
+                card.network = Some(network.clone());
+                // An installer configures the first card. A guest that has booted names its cards by their order.
+                cards.insert(if is_new { main } else { cards.len() }, card);
+            }
+        }
+
+        if self.ip.is_none() && self.gateway.is_none() && self.mac.is_none() {
+            return Ok(());
+        }
+        let named = self.networks.iter().find(|network| matches!(network, Network::Lan(_)));
+        let is_first = |card: &&mut CardDefinition| {
+            card.lan().is_some() && named.is_none_or(|it| card.network.as_ref() == Some(it))
+        };
+        let card = cards.iter_mut().find(is_first).ok_or_else(|| {
+            Failure::usage("--ip, --gateway and --mac need a card in a LAN")
+                .next_step("add --net with a name of `blixard net list`")
+        })?;
+        match self.ip {
+            Some(Addressing::Dhcp) => (card.ip, card.gateway) = (None, None),
+            Some(Addressing::Static(address)) => card.ip = Some(address),
+            None => {}
+        }
+        (card.gateway, card.mac) = (self.gateway.or(card.gateway), self.mac.or(card.mac));
+        Ok(())
+    }
+}
