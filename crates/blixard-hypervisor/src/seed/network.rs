@@ -15,9 +15,9 @@ pub(super) fn config(cards: &[NetworkCard]) -> Option<String> {
 }
 
 fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
-    // Without a name of its own, older releases of cloud-init find a card only with netplan.
+    // `set-name` would rename a card even in a boot that still has the last configuration, which then misses it.
     let (name, mac) = (format!("eth{index}"), MacAddress(card.mac).to_string());
-    let mut ethernet = json!({ "match": { "macaddress": mac }, "set-name": name, "dhcp4": true });
+    let mut ethernet = json!({ "match": { "macaddress": mac }, "dhcp4": true });
     let Some(lan) = &card.lan else { return (name, ethernet) };
 
     let metric = METRIC_FIRST + index;

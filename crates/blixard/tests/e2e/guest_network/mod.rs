@@ -214,7 +214,9 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
     };
     assert!(still_echoes(&mut web));
     let router = cluster.router(3).unwrap();
-    db.run("(while sleep 0.3; do nslookup -type=a web.internal >/dev/null; echo $? >>/tmp/dns; done) </dev/null &\n:");
+    db.run(
+        "(while sleep 0.3; do nslookup -type=a web.internal; echo $? >>/tmp/dns; done) </dev/null >/dev/null 2>&1 &\n:",
+    );
     for _ in 0..number_in("BLIXARD_E2E_ROUNDS").unwrap_or(1) {
         cluster.kill(&[3]);
         cluster.spawn_with(3, &["--bind", ANY_ADDRESS], &[]);
