@@ -21,11 +21,6 @@ pub(crate) fn ip_v6(commands: &str) -> io::Result<()> {
     run("ip", "iproute2", &["-6", "-batch", "-"], commands).map(drop)
 }
 
-/// Loads a script of `nft` in one transaction.
-pub(crate) fn nft(script: &str) -> io::Result<()> {
-    run("nft", "nftables", &["-f", "-"], script).map(drop)
-}
-
 /// Writes a setting below `/proc/sys/net`, for the calling thread's namespace.
 pub(crate) fn sysctl(path: &str, value: u32) -> anyhow::Result<()> {
     let path = format!("/proc/sys/net/{path}");

@@ -17,10 +17,11 @@ use tokio::task::JoinSet;
 
 use crate::advertisements::{self, GATEWAY, prefix};
 use crate::control::Setup;
-use crate::devices::{ip_v6, nft, sysctl};
+use crate::devices::{ip_v6, sysctl};
 use crate::outbound::{self, Outbound};
 use crate::router::{Guest, Router};
-use crate::rules::{self, LOCAL_MARK, MESH_MARK, tap_name};
+use crate::rules::{LOCAL_MARK, MESH_MARK, tap_name};
+use crate::ruleset::Ruleset;
 use crate::{dhcp, dns, sockets};
 
 /// Hardware address of all taps on all hosts, so that the ARP cache of a guest stays right when it moves.
@@ -32,7 +33,8 @@ pub(crate) struct Guests {
     subnet: Subnet,
     /// One for each family that the kernel has.
     loopbacks: Vec<IpAddr>,
-    loaded_rules: String,
+    /// Without a value, the next configuration replaces all rules.
+    ruleset: Option<Ruleset>,
     attached: BTreeMap<Ipv4Addr, Attached>,
     pub(crate) mesh: OwnedFd,
 }
@@ -66,17 +68,16 @@ impl Guests {
         let mut loopbacks = vec![Ipv4Addr::LOCALHOST.into()];
         loopbacks.extend(has_ipv6.then_some(IpAddr::V6(Ipv6Addr::LOCALHOST)));
         Outbound::start(router.clone(), out, &loopbacks).context("listen for connections of guests")?;
-        Ok(Self { router, subnet, loopbacks, loaded_rules: String::new(), attached: BTreeMap::new(), mesh })
+        Ok(Self { router, subnet, loopbacks, ruleset: None, attached: BTreeMap::new(), mesh })
     }
 
     /// Loads the rules, and then switches each tap on or off.
     pub(crate) fn configure(&mut self, setup: Setup) -> anyhow::Result<()> {
         anyhow::ensure!(setup.config.subnet == self.subnet, "the router serves {}: restart its guests", self.subnet);
-        let script = rules::script(&setup.config);
-        if script != self.loaded_rules {
-            nft(&script)?;
-            self.loaded_rules = script;
-        }
+        self.ruleset = Some(match self.ruleset.take() {
+            Some(ruleset) => ruleset.update(&setup.config)?,
+            None => Ruleset::load(&setup.config)?,
+        });
         self.router.set_setup(setup);
 
         let setup = self.router.setup();
@@ -234,6 +235,6 @@ fn prepare_namespace(subnet: Subnet, has_ipv6: bool) -> anyhow::Result<()> {
     }
 
     // An isolated guest needs every kind of rule, so a kernel that lacks one is noticed now.
-    let sample = RouterConfig::sample(subnet);
-    nft(&rules::script(&sample)).context("the kernel lacks a part of nftables (tproxy, socket, conntrack or reject)")
+    let sample = Ruleset::load(&RouterConfig::sample(subnet));
+    sample.map(drop).context("the kernel lacks a part of nftables (tproxy, socket, conntrack or reject)")
 }

@@ -31,6 +31,7 @@ mod published;
 mod relay;
 mod router;
 mod rules;
+mod ruleset;
 mod server;
 mod sockets;
 

@@ -1,8 +1,8 @@
-//! Turns a configuration into the script for `nft`. It has only numbers and addresses, and no text of users.
+//! Writes the scripts for `nft`. They have only numbers and addresses, and no text of users.
 
 use std::net::Ipv4Addr;
 
-use blixard_core::{Grant, Protocol, RoutedGuest, RouterConfig};
+use blixard_core::{Grant, Protocol, RoutedGuest, Subnet};
 
 use crate::advertisements::prefix;
 use crate::outbound::PROXY_PORT;
@@ -16,6 +16,10 @@ const CONNECTIONS_PER_S_MAX: u32 = 5000;
 const ADDRESSES_MAX: u32 = 16;
 /// First port that Linux and Windows choose for a client.
 const CLIENT_PORTS_FROM: u16 = 32768;
+/// Addresses that one script adds to a set.
+const ELEMENTS_PER_SCRIPT: usize = 512;
+/// Each guest has one chain of each kind, and a map of that name leads to it.
+const KINDS: [&str; 3] = ["check", "steer", "admit"];
 const FIRST_SYN: &str = "tcp flags & (syn|ack) == syn";
 const NO_FIRST_SYN: &str = "tcp flags & (syn|ack) != syn";
 
@@ -28,31 +32,24 @@ fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the script that replaces all rules.
-pub(crate) fn script(config: &RouterConfig) -> String {
-    let (subnet, guests) = (config.subnet, &config.guests);
-    let jumps = |device: &str, chain: &str| {
-        let jump = |guest: &RoutedGuest| format!("\"{0}\" : jump {chain}_{0}", tap_name(guest.address));
-        if guests.is_empty() { String::new() } else { format!("{device} vmap {{ {} }}", list(guests.iter().map(jump))) }
-    };
-    let (check, steer, admit) = (jumps("iifname", "check"), jumps("iifname", "steer"), jumps("oifname", "admit"));
-    let chains: String = guests.iter().map(|guest| guest_chains(config, guest)).collect();
-    let senders: String = guests
-        .iter()
-        .map(|it| format!("iifname \"{}\" arp saddr ip {{ 0.0.0.0, {} }} accept\n", tap_name(it.address), it.address))
-        .collect();
-    let local = format!("meta mark set {LOCAL_MARK} accept");
+/// Returns the script that creates the tables of a name. They have no effect without their [`hooks`].
+pub(crate) fn tables(table: &str) -> String {
+    let maps: String = KINDS.iter().map(|kind| format!("map {kind} {{ type ifname : verdict; }}\n")).collect();
+    format!("table arp {table} {{\nset senders {{ type ifname . ipv4_addr; }}\n}}\ntable inet {table} {{\n{maps}}}\n")
+}
 
+/// Returns the script that passes all packets through the tables of a name.
+pub(crate) fn hooks(table: &str, subnet: Subnet) -> String {
+    let local = format!("meta mark set {LOCAL_MARK} accept");
     format!(
-        "flush ruleset
-table arp blixard {{
+        "
+table arp {table} {{
     chain senders {{
         type filter hook input priority 0; policy drop;
-        {senders}
+        iifname . arp saddr ip @senders accept
     }}
 }}
-table inet blixard {{
-    {chains}
+table inet {table} {{
     # Checks sources. Only flows between guests, and UDP from other hosts, are tracked.
     chain check {{
         type filter hook prerouting priority -300; policy drop;
@@ -60,7 +57,7 @@ table inet blixard {{
         iifname \"mesh\" ip daddr != {subnet} notrack accept
         iifname \"mesh\" ip saddr != {subnet} meta l4proto tcp notrack accept
         iifname \"mesh\" accept
-        {check}
+        iifname vmap @check
     }}
     chain own {{
         type filter hook output priority -300;
@@ -75,7 +72,7 @@ table inet blixard {{
         iifname \"mesh\" ip daddr {subnet} accept
         iifname \"mesh\" meta l4proto {{ tcp, udp }} socket transparent 1 {local}
         iifname \"mesh\" drop
-        {steer}
+        iifname vmap @steer
         meta l4proto udp tproxy ip to 127.0.0.1:{PROXY_PORT} {local}
         meta l4proto udp tproxy ip6 to [::1]:{PROXY_PORT} {local}
     }}
@@ -89,40 +86,108 @@ table inet blixard {{
         meta nfproto ipv6 drop
         # The node lets other sources in only for published ports.
         ip saddr != {subnet} accept
-        {admit}
+        oifname vmap @admit
     }}
 }}
 "
     )
 }
 
-fn guest_chains(config: &RouterConfig, guest: &RoutedGuest) -> String {
-    let (subnet, gateway, address) = (config.subnet, config.subnet.gateway(), guest.address);
-    let (tap, prefix) = (tap_name(address), prefix(address));
+/// Chains and sets of one guest. Their names have a version, so that new ones can be filled while the old ones apply.
+pub(crate) struct Chains {
+    pub(crate) guest: RoutedGuest,
+    table: String,
+    suffix: String,
+}
+
+impl Chains {
+    pub(crate) fn new(table: &str, guest: &RoutedGuest, version: u64) -> Self {
+        Self { guest: guest.clone(), table: table.to_owned(), suffix: format!("{}_{version}", tap_name(guest.address)) }
+    }
+
+    /// Returns the short scripts that create them. No packet reaches them yet.
+    pub(crate) fn create(&self, subnet: Subnet) -> Vec<String> {
+        let Self { guest, table, suffix } = self;
+        let mut scripts = vec![format!("table inet {table} {{ {}\n}}\n", guest_chains(subnet, guest, suffix))];
+        let Some(grants) = &guest.grants else { return scripts };
+
+        let admit = |rule: &str| format!("add rule inet {table} admit_{suffix} {rule}\n");
+        scripts.extend(["ct direction reply accept", "ct state related accept"].map(admit));
+        // These rules apply to each packet, not only to the first, so the removal of one cuts its connections.
+        for (Grant { sources, ports, .. }, set) in grants.iter().zip(self.sets_of_sources()) {
+            scripts.push(format!("add set inet {table} {set} {{ type ipv4_addr; }}\n"));
+            let fill = |part| format!("add element inet {table} {set} {{ {} }}\n", list(part));
+            scripts.extend(sources.chunks(ELEMENTS_PER_SCRIPT).map(fill));
+            let ports = ports.map(|it| format!("{} dport {}-{}", it.protocol.word(), it.first, it.last));
+            for what in ["icmp type echo-request", &ports.unwrap_or_default()] {
+                scripts.push(admit(&format!("ip saddr @{set} {what} accept")));
+            }
+        }
+        // The guest's own connections survive when the kernel has forgotten them. These segments cannot open a connection.
+        scripts.push(admit(&format!("tcp dport >= {CLIENT_PORTS_FROM} {NO_FIRST_SYN} accept")));
+        scripts.extend(["meta l4proto tcp reject with tcp reset", "reject"].map(admit));
+        scripts
+    }
+
+    /// Returns the script that leads the guest's packets to them.
+    pub(crate) fn enable(&self) -> String {
+        let Self { guest, table, suffix } = self;
+        let tap = tap_name(guest.address);
+        let jump = |kind| format!("add element inet {table} {kind} {{ \"{tap}\" : jump {kind}_{suffix} }}\n");
+        KINDS.map(jump).concat() + &format!("add {}", self.senders())
+    }
+
+    /// Returns the script that deletes them.
+    pub(crate) fn delete(&self) -> String {
+        let Self { guest, table, suffix } = self;
+        let tap = tap_name(guest.address);
+        let chain = |kind| {
+            format!(
+                "delete element inet {table} {kind} {{ \"{tap}\" }}\n\
+                 flush chain inet {table} {kind}_{suffix}\n\
+                 delete chain inet {table} {kind}_{suffix}\n"
+            )
+        };
+        let sets = self.sets_of_sources().chain([format!("addresses_{suffix}")]);
+        let sets: String = sets.map(|set| format!("delete set inet {table} {set}\n")).collect();
+        format!("{}{sets}delete {}", KINDS.map(chain).concat(), self.senders())
+    }
+
+    fn sets_of_sources(&self) -> impl Iterator<Item = String> {
+        (0..self.guest.grants.as_ref().map_or(0, Vec::len)).map(|number| format!("sources_{}_{number}", self.suffix))
+    }
+
+    fn senders(&self) -> String {
+        let (tap, address) = (tap_name(self.guest.address), self.guest.address);
+        format!("element arp {} senders {{ \"{tap}\" . 0.0.0.0, \"{tap}\" . {address} }}\n", self.table)
+    }
+}
+
+fn guest_chains(subnet: Subnet, guest: &RoutedGuest, suffix: &str) -> String {
+    let (gateway, address, prefix) = (subnet.gateway(), guest.address, prefix(guest.address));
     let from_remote_port = |protocol: Protocol, rest: &str| {
         let ports = list(guest.remote_ports.iter().filter(|(own, _)| *own == protocol).map(|(_, port)| port));
         if ports.is_empty() { String::new() } else { format!("{} sport {{ {ports} }} {rest}", protocol.word()) }
     };
     let tracked_udp = from_remote_port(Protocol::Udp, "accept");
     let remote_tcp = from_remote_port(Protocol::Tcp, &format!("meta mark set {MESH_MARK} accept"));
-    let admitted = guest.grants.as_deref().map(isolation).unwrap_or_default();
     let flood = format!("limit rate over {CONNECTIONS_PER_S_MAX}/second burst {CONNECTIONS_PER_S_MAX} packets drop");
 
     format!(
         "
-    set addresses_{tap} {{ type ipv6_addr; size {ADDRESSES_MAX}; flags dynamic, timeout; timeout 10m; }}
-    chain check_{tap} {{
+    set addresses_{suffix} {{ type ipv6_addr; size {ADDRESSES_MAX}; flags dynamic, timeout; timeout 10m; }}
+    chain check_{suffix} {{
         ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 notrack accept
         icmpv6 type {{ nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert }} limit rate 10/second burst 20 packets notrack accept
         icmpv6 type {{ nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert }} drop
-        ip6 saddr {prefix}/64 update @addresses_{tap} {{ ip6 saddr }} notrack accept
+        ip6 saddr {prefix}/64 update @addresses_{suffix} {{ ip6 saddr }} notrack accept
         meta nfproto ipv6 drop
         ip saddr != {address} drop
         ip daddr {subnet} ip daddr != {gateway} accept
         {tracked_udp}
         notrack accept
     }}
-    chain steer_{tap} {{
+    chain steer_{suffix} {{
         ct state new ct status & confirmed == 0 {flood}
         ip daddr {{ {subnet}, 224.0.0.0/3 }} accept
         ip6 daddr {{ fe80::/10, ff00::/8 }} accept
@@ -133,28 +198,7 @@ fn guest_chains(config: &RouterConfig, guest: &RoutedGuest) -> String {
         {remote_tcp}
         meta l4proto != udp {flood}
     }}
-    chain admit_{tap} {{
-        {admitted}
+    chain admit_{suffix} {{
     }}"
     )
-}
-
-/// Returns the rules for packets from other VMs to an isolated one. They apply to each packet, not only to the first, so
-/// the removal of a rule cuts its connections.
-fn isolation(grants: &[Grant]) -> String {
-    let mut rules = vec!["ct direction reply accept".to_owned(), "ct state related accept".to_owned()];
-    for Grant { sources, ports, .. } in grants {
-        let from = format!("ip saddr {{ {} }}", list(sources));
-        rules.push(format!("{from} icmp type echo-request accept"));
-        rules.push(match ports {
-            Some(ports) => {
-                format!("{from} {} dport {{ {}-{} }} accept", ports.protocol.word(), ports.first, ports.last)
-            }
-            None => format!("{from} accept"),
-        });
-    }
-    // The guest's own connections survive when the kernel has forgotten them. These segments cannot open a connection.
-    rules.push(format!("tcp dport >= {CLIENT_PORTS_FROM} {NO_FIRST_SYN} accept"));
-    rules.extend(["meta l4proto tcp reject with tcp reset", "reject"].map(str::to_owned));
-    rules.join("\n")
 }
