@@ -27,6 +27,7 @@ const WITHOUT_FORMAT: &[&str] = &[
     "blixard inventory",
     "blixard logs export",
     "blixard man",
+    "blixard net connect",
     "blixard node",
     "blixard relay",
     "blixard router",

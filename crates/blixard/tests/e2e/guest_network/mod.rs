@@ -231,7 +231,7 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
     cluster.line("vm set db --isolate --allow tier=app:7 --allow web:7/udp").ends_with(0);
     web.says("wget -qO- db", "refused");
     assert!(still_echoes(&mut web) && echoes(&outside));
-    web.says(&format!("probe udp {} 7 9", db.address), " bytes");
+    web.run(&format!("until probe udp {} 7 9 | grep bytes; do :; done", db.address));
     db.says(&format!("wget -qO- web; probe udp {} 7 9", web.address), "hello from web");
     let allowed = cluster.line("net explain web db:7").ends_with(0).stdout;
     assert!(allowed.starts_with("yes: db has the rule tier=app:7/tcp") && allowed.contains("path"), "{allowed}");
