@@ -75,6 +75,7 @@ fn submit(scripts: Vec<String>) -> io::Result<()> {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use blixard_core::{RoutedGuest, Subnet};
     use serde_json::json;
