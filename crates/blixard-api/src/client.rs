@@ -12,6 +12,7 @@ mod guests;
 mod local;
 mod logins;
 mod monitoring;
+mod moves;
 mod networks;
 mod notifications;
 mod points;

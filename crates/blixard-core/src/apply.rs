@@ -17,6 +17,7 @@ mod history;
 mod images;
 mod level;
 mod logins;
+mod moves;
 mod networks;
 mod nodes;
 mod notifications;
@@ -206,6 +207,7 @@ impl State {
                 self.report_networks(*node, networks)
             }
             Change::ConnectClient { node, session } => self.connect_client(by, *node, *session),
+            Change::Move(change) => self.change_moves(change, by),
         }
     }
 

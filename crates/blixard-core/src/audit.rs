@@ -196,6 +196,12 @@ impl AuditEntry {
             ["delete", "network", ..] => Some("delete network"),
             ["connect", ..] => Some("join network"),
             ["failover", ..] => Some("fail over"),
+            ["migrate", ..] => Some("migrate vm"),
+            ["cancel", ..] => Some("cancel move"),
+            ["suspend", ..] => Some("suspend vm"),
+            ["cordon", ..] => Some("cordon node"),
+            ["drain", ..] => Some("drain node"),
+            ["uncordon", ..] => Some("uncordon node"),
             ["restore", ..] => Some("restore vm"),
             _ => None,
         };

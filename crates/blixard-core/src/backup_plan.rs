@@ -25,7 +25,7 @@ impl State {
         let (definition, points) = (self.definition(vm), self.points_of(vm.id));
         let policy = definition.backup.as_ref()?;
         let is_busy = points.is_restoring() || points.jobs.iter().any(|job| job.task.is_backup());
-        if is_busy || self.check_has_disk(vm).is_err() {
+        if is_busy || self.moves.active.contains_key(&vm.id) || self.check_has_disk(vm).is_err() {
             return None;
         }
 

@@ -83,6 +83,7 @@ impl State {
         self.check_points()?;
         self.check_storage()?;
         self.check_availability()?;
+        self.check_moves()?;
         self.check_neighbours()
     }
 

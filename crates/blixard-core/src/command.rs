@@ -397,6 +397,8 @@ pub enum Change {
         /// Number that the client has chosen for this connection.
         session: u32,
     },
+    /// Moves or suspends a VM, or cordons a node.
+    Move(crate::MoveChange),
 }
 
 impl Change {

@@ -8,6 +8,7 @@ mod backup;
 mod card;
 pub(crate) mod check;
 mod compare;
+mod cpu;
 mod lan_address;
 mod record;
 mod released;
@@ -28,6 +29,7 @@ use crate::{
 pub use backup::{BackupPolicy, Retention, Schedule};
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::{Applies, Difference};
+pub use cpu::{CpuModel, OnHostShutdown};
 pub use lan_address::{LanAddress, MacAddress};
 pub use record::Definitions;
 pub(crate) use record::{Fields, Record, Stored};
@@ -119,6 +121,15 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
     #[schemars(with = "Option<String>", regex(pattern = rpo::PATTERN))]
     pub max_loss: Option<Rpo>,
+    /// CPU that the guest sees: `host` (the default), `cluster` for the best one that all hosts have, or a model of QEMU.
+    /// With `host`, it moves live only between equal processors.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = cpu::PATTERN))]
+    pub cpu: Option<CpuModel>,
+    /// Fate of the guest when its host shuts down: `shutdown`, or `suspend` to keep its memory.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "OnHostShutdown")]
+    pub on_host_shutdown: OnHostShutdown,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -175,7 +186,8 @@ pub struct FirstBoot {
     pub login: bool,
 }
 
-/// Rules by which the scheduler chooses the node of a VM. A VM that has a node stays there when they change.
+/// Rules by which the scheduler chooses the node of a VM. A VM that has a node stays there when they change, until
+/// it is moved.
 #[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -246,6 +258,8 @@ impl VmDefinition {
             ha: false,
             priority: 0,
             max_loss: None,
+            cpu: None,
+            on_host_shutdown: OnHostShutdown::default(),
         }
     }
 

@@ -26,7 +26,7 @@ pub struct DiskGroup {
     pub replicas: u8,
     /// Age that they should not exceed.
     pub rpo: Rpo,
-    /// Node to which a volume has to move.
+    /// Node to which it has to move.
     pub destination: Option<NodeId>,
 }
 
@@ -62,6 +62,8 @@ pub enum DiskDuty {
     Salvage(PointId),
     /// Get that snapshot from the old node of an own VM.
     Collect(PointId),
+    /// Turn the files that a move has left here into a replica.
+    Vacate(PointId),
 }
 
 impl DiskGroup {
@@ -146,7 +148,9 @@ impl State {
                 disks: vec![GroupDisk::of_volume(id, volume)],
                 replicas: volume.definition.replicas,
                 rpo: Rpo::default(),
-                destination: vm.and_then(node_of),
+                destination: vm
+                    .and_then(node_of)
+                    .or_else(|| self.moves.drain_of(volume.node?)?.volumes.get(&id).copied()),
             });
         }
 
@@ -166,7 +170,7 @@ impl State {
             disks,
             replicas,
             rpo,
-            destination: None,
+            destination: self.moves.active.get(&vm.id).filter(|it| !it.is_committed()).map(|it| it.to),
         })
     }
 
@@ -208,7 +212,10 @@ impl State {
         let mut facts = format!("{:?}", group.node);
         if let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) {
             let points = self.points_of(vm.id);
-            if !vm.is_run_over() || points.is_restoring() {
+            let stopped =
+                self.moves.active.get(&vm.id).filter(|it| it.stage == crate::MoveStage::Stopped).map(|it| it.id);
+            facts.extend(stopped.map(|id| format!(" {id}")));
+            if !vm.is_run_over() && stopped.is_none() || points.is_restoring() {
                 return None;
             }
             facts += &format!(" {} {} {:?}", vm.epoch, vm.desired.run, points.ended.back().map(|job| job.id));
@@ -220,10 +227,12 @@ impl State {
         Some(BlobHash(*blake3::hash(facts.as_bytes()).as_bytes()))
     }
 
-    /// Returns the VMs of whose disk a node has to keep a replica, which needs their image.
+    /// Returns the VMs whose image a node needs for a replica of their disk, or for their move.
     pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let here = self.storage.replicas.iter().filter(move |(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
-        here.filter_map(|(disk, _)| self.vms.get(&VmId(disk.0)))
+        let without_disk =
+            self.vms_moving_to(node).filter(move |vm| self.replica(DiskId::of_vm(vm.id), node).is_none());
+        here.filter_map(|(disk, _)| self.vms.get(&VmId(disk.0))).chain(without_disk)
     }
 
     /// Returns the space that each volume and each replica reserves on its node, in MiB.
@@ -278,6 +287,20 @@ impl State {
             for disk in salvage.disks().filter(|_| salvage.saved.is_none()) {
                 duties.remove(&DiskDuty::Delete(disk));
                 duties.remove(&DiskDuty::Replicate(self.group_id_of(disk)));
+            }
+        }
+
+        // A move updates and promotes its own replicas, and the old node's folders are not those of a replica yet.
+        for (vm, _) in self.moves.active.iter().filter(|(_, it)| it.to == me) {
+            duties.remove(&DiskDuty::Replicate(DiskId::of_vm(*vm)));
+            duties.remove(&DiskDuty::Promote(DiskId::of_vm(*vm)));
+        }
+        for (id, departure) in self.moves.departures.iter().filter(|(_, it)| it.at.node == me) {
+            duties.insert(DiskDuty::Vacate(*id));
+            for disk in &departure.disks {
+                duties.remove(&DiskDuty::Delete(*disk));
+                duties.remove(&DiskDuty::Replicate(self.group_id_of(*disk)));
+                duties.remove(&DiskDuty::Promote(self.group_id_of(*disk)));
             }
         }
         duties

@@ -3,16 +3,18 @@
 //! The scheduler uses it to decide, apply uses it to check a decision before it takes effect, and `vm explain` shows it
 //! to users. All three get the same answer from the same code.
 
+mod load;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use load::Load;
+
 use crate::definition::Record;
-use crate::{
-    Capacity, Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName,
-};
+use crate::{Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName};
 
 /// One whole, for shares in millionths.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -24,6 +26,9 @@ const HELD_IMAGE_WORTH_PPM: u64 = 250_000;
 
 /// Key of the label that stands for a network in a refusal. Released programs know no other kinds of refusals.
 const NETWORK_LABEL: &str = "blixard.network";
+/// Keys that stand for a CPU model and for a cordon, in the same way.
+const CPU_LABEL: &str = "blixard.cpu";
+const CORDON_LABEL: &str = "blixard.cordon";
 
 /// Resource of which a node has a limited amount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,7 +109,9 @@ impl RefusalReason {
     /// Returns the kind of the refusal, in words that are the same for every node that refuses a vm for this reason.
     pub fn kind(&self) -> String {
         match self {
-            Self::LabelMissing { key, .. } if key == NETWORK_LABEL => self.to_string(),
+            Self::LabelMissing { key, .. } if [NETWORK_LABEL, CPU_LABEL, CORDON_LABEL].contains(&key.as_str()) => {
+                self.to_string()
+            }
             Self::LabelMissing { key, wanted, .. } => format!("label {key}={wanted} required"),
             Self::AntiAffinity { group, .. } => format!("runs a vm of the same anti-affinity group {group}"),
             Self::PortTaken { port, .. } => format!("published port {port} is taken"),
@@ -133,6 +140,10 @@ impl fmt::Display for RefusalReason {
                 Ok(Network::Private) => f.write_str("has no router for the rules and ports (see `blixard doctor`)"),
                 _ => write!(f, "has no usable bridge for network {wanted} (see `blixard doctor`)"),
             },
+            Self::LabelMissing { key, wanted, .. } if key == CPU_LABEL => {
+                write!(f, "cannot run the CPU model {wanted}")
+            }
+            Self::LabelMissing { key, .. } if key == CORDON_LABEL => f.write_str("is cordoned"),
             Self::LabelMissing { key, wanted, found: Some(found) } => {
                 write!(f, "label {key}={wanted} required, node has {key}={found}")
             }
@@ -180,42 +191,11 @@ impl fmt::Display for Fit {
     }
 }
 
-/// Vms on a node, with the resources that they take.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Load<'a> {
-    used: Resources,
-    vms: Vec<Cow<'a, VmDefinition>>,
-}
-
-impl<'a> Load<'a> {
-    pub(crate) fn add(&mut self, state: &'a State, vm: &Vm) {
-        self.used = self.used.plus(vm.reserved());
-        self.vms.push(state.definition(vm));
-    }
-
-    pub(crate) fn used(&self) -> Resources {
-        self.used
-    }
-
-    /// Returns the largest of the three shares that would be reserved, in millionths.
-    fn fullness_ppm(&self, capacity: &Capacity, vm: &Vm) -> u64 {
-        let used = self.used.plus(vm.reserved());
-        let offered = capacity.allocatable();
-        let share = |used: u64, offered: u64| match (used, offered) {
-            (0, _) => 0,
-            (_, 0) => u64::MAX,
-            _ => u64::try_from(u128::from(used) * u128::from(WHOLE_PPM) / u128::from(offered)).unwrap_or(u64::MAX),
-        };
-        share(used.vcpus, offered.vcpus)
-            .max(share(used.memory_mib, offered.memory_mib))
-            .max(share(used.disk_mib, offered.disk_mib))
-    }
-}
-
 impl State {
-    /// Returns the sum of the resources that the VMs, volumes and replicas on a node take.
+    /// Returns the sum of the resources that the VMs, volumes and replicas on a node take, with those that move there.
     pub fn used_on(&self, node: NodeId) -> Resources {
-        self.vms_on(node).fold(self.storage_on(node), |sum, vm| sum.plus(vm.reserved()))
+        let arriving = self.vms_moving_to(node).map(|vm| Resources { disk_mib: 0, ..vm.reserved() });
+        self.vms_on(node).map(Vm::reserved).chain(arriving).fold(self.storage_on(node), Resources::plus)
     }
 
     fn storage_on(&self, node: NodeId) -> Resources {
@@ -239,7 +219,7 @@ impl State {
     /// failover overrides the placement rules.
     pub(crate) fn can_take_over(&self, node: &Node, vm: &Vm) -> Result<(), RefusalReason> {
         let definition = self.definition(vm);
-        self.check_networks(node.id, &definition)?;
+        self.check_devices(node.id, &definition)?;
         self.neighbours(node, vm).try_for_each(|other| check_ports(&definition, &other))?;
         check_resources(node.capacity.allocatable(), self.used_on(node.id), Resources { disk_mib: 0, ..vm.reserved() })
     }
@@ -252,8 +232,11 @@ impl State {
                 load.add(self, vm);
             }
         }
+        for (vm, to) in self.moves.arrivals().filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to))) {
+            loads.entry(to).and_modify(|load| load.add_moving(self, vm, 0));
+        }
         for (node, mib) in self.storage_reservations() {
-            loads.entry(node).and_modify(|load| load.used = load.used.plus(disk(mib)));
+            loads.entry(node).and_modify(|load| load.add_disk(mib));
         }
         loads
     }
@@ -266,6 +249,7 @@ impl State {
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
         let mut load = Load { used: self.storage_on(node), vms: Vec::new() };
         self.vms_on(node).for_each(|placed| load.add(self, placed));
+        self.vms_moving_to(node).for_each(|arriving| load.add_moving(self, arriving, 0));
         load
     }
 
@@ -280,11 +264,35 @@ impl State {
     ) -> Result<Fit, RefusalReason> {
         let definition = self.definition(vm);
         check_node(&definition, node)?;
-        self.check_networks(node.id, &definition)?;
-        load.vms.iter().try_for_each(|other| check_group(&definition, other).and(check_ports(&definition, other)))?;
+        self.check_devices(node.id, &definition)?;
+        let mut others = load.vms.iter().filter(|other| other.name != vm.name);
+        others.try_for_each(|other| check_group(&definition, other).and(check_ports(&definition, other)))?;
         let holds_image = self.image_for(node, vm, is_reachable)?;
         check_resources(node.capacity.allocatable(), load.used, Resources { disk_mib: 0, ..vm.reserved() })?;
         Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
+    }
+
+    /// Checks that a VM can move to a node with this load.
+    pub(crate) fn can_move(
+        &self,
+        node: &Node,
+        vm: &Vm,
+        load: &Load<'_>,
+        open: &BTreeSet<NodeId>,
+    ) -> Result<Fit, RefusalReason> {
+        let fit = self.can_restart(node, vm, load, |node| open.contains(node))?;
+        self.check_no_cordon(node.id)?;
+        check_resources(node.capacity.allocatable(), load.used, disk(self.mib_to_copy(vm, node.id))).map(|()| fit)
+    }
+
+    fn check_no_cordon(&self, node: NodeId) -> Result<(), RefusalReason> {
+        if self.moves.cordons.contains_key(&node) { Err(lacks(CORDON_LABEL, &"off")) } else { Ok(()) }
+    }
+
+    /// Returns the first placement rule of a VM that its own node breaks with this load.
+    pub(crate) fn breaks_rules_beside(&self, node: &Node, vm: &Vm, load: &Load<'_>) -> Option<RefusalReason> {
+        let (definition, mut others) = (self.definition(vm), load.vms.iter().filter(|other| other.name != vm.name));
+        check_node(&definition, node).and_then(|()| others.try_for_each(|other| check_group(&definition, other))).err()
     }
 
     /// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
@@ -296,7 +304,12 @@ impl State {
             after.definition.lan_cards().filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
         if let Some((name, _)) = added.find(|(name, _)| !self.lans.is_offered(node.id, &Network::Lan((*name).clone())))
         {
-            return Err(lacks_network(name));
+            return Err(lacks(NETWORK_LABEL, name));
+        }
+        if let Some(model) =
+            self.missing_cpu_model(node.id, &after.definition).filter(|_| present.cpu != after.definition.cpu)
+        {
+            return Err(lacks(CPU_LABEL, &model));
         }
         let more = after.vm.reserved().minus(before.reserved());
         check_resources(node.capacity.allocatable(), self.used_on(node.id), more)
@@ -308,13 +321,18 @@ impl State {
         check_node(definition, node).and_then(|()| groups()).err()
     }
 
-    pub(crate) fn check_networks(&self, node: NodeId, vm: &VmDefinition) -> Result<(), RefusalReason> {
-        self.lans.missing(node, vm).map_or(Ok(()), |network| Err(lacks_network(network)))
+    /// Checks that a node has the networks and the CPU model of a VM.
+    pub(crate) fn check_devices(&self, node: NodeId, vm: &VmDefinition) -> Result<(), RefusalReason> {
+        self.missing_cpu_model(node, vm).map_or(Ok(()), |model| Err(lacks(CPU_LABEL, &model)))?;
+        self.lans.missing(node, vm).map_or(Ok(()), |network| Err(lacks(NETWORK_LABEL, network)))
     }
 
     /// Returns the definitions of the other VMs on a node.
     fn neighbours(&self, node: &Node, vm: &Vm) -> impl Iterator<Item = Cow<'_, VmDefinition>> {
-        self.vms_on(node.id).filter(|other| other.id != vm.id).map(|other| self.definition(other))
+        self.vms_on(node.id)
+            .chain(self.vms_moving_to(node.id))
+            .filter(|other| other.id != vm.id)
+            .map(|other| self.definition(other))
     }
 
     /// Checks that a node can carry a vm on top of a load, and returns the first reason against it. Reasons that users
@@ -335,7 +353,8 @@ impl State {
         if !is_reachable(&node.id) {
             return Err(RefusalReason::NotReachable);
         }
-        self.check_networks(node.id, &definition)?;
+        self.check_no_cordon(node.id)?;
+        self.check_devices(node.id, &definition)?;
         for other in &load.vms {
             check_group(&definition, other)?;
             check_ports(&definition, other)?;
@@ -370,8 +389,8 @@ fn disk(disk_mib: u64) -> Resources {
     Resources { disk_mib, ..Resources::default() }
 }
 
-fn lacks_network(network: &impl ToString) -> RefusalReason {
-    RefusalReason::LabelMissing { key: NETWORK_LABEL.to_owned(), wanted: network.to_string(), found: None }
+fn lacks(key: &str, wanted: &impl ToString) -> RefusalReason {
+    RefusalReason::LabelMissing { key: key.to_owned(), wanted: wanted.to_string(), found: None }
 }
 
 fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {

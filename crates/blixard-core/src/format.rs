@@ -98,6 +98,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.lans),
         decode: |state, json| from_json(json).map(|value| state.lans = value),
     },
+    Section {
+        name: "moves",
+        encode: |state| unless_default(&state.moves),
+        decode: |state, json| from_json(json).map(|value| state.moves = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -4,6 +4,7 @@
 //! happen without a command, such as an election or a node that falls silent. The leader or the node itself proposes a
 //! [`Note`] for them, which becomes an event.
 
+mod note;
 mod text;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -11,9 +12,10 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AvailabilityEvent, ClientRole, FeatureLevel, ImageId, ImageName, JobTask, NodeId, RecipientName, Settings,
-    StorageEvent, TargetName, TokenId, UnixMs, VmId, VmName,
+    Actor, AvailabilityEvent, ClientRole, FeatureLevel, ImageName, JobTask, NodeId, RecipientName, Settings,
+    StorageEvent, TargetName, TokenId, UnixMs, VmName,
 };
+pub use note::Note;
 
 /// Event in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -296,6 +298,8 @@ pub enum EventKind {
     Storage(StorageEvent),
     /// Something has happened to a lease or a protected VM.
     Availability(AvailabilityEvent),
+    /// Something has happened to a move, a cordon or a suspended guest.
+    Move(crate::MoveEvent),
 }
 
 /// Order of a user to a vm.
@@ -359,6 +363,7 @@ impl EventKind {
             Self::JobEnded { task, failure, .. } => task.event_names()[usize::from(failure.is_some())],
             Self::Storage(event) => event.name(),
             Self::Availability(event) => event.name(),
+            Self::Move(event) => event.name(),
         }
     }
 
@@ -379,6 +384,7 @@ impl EventKind {
             | Self::VmDeleted { vm } => Some(vm),
             Self::Storage(event) => event.of.vm(),
             Self::Availability(event) => event.vm.as_ref(),
+            Self::Move(event) => event.vm.as_ref(),
             _ => None,
         }
     }
@@ -424,47 +430,10 @@ impl EventKind {
             | Self::VmLost { node, .. } => Some(*node),
             Self::Storage(event) => event.node,
             Self::Availability(event) => Some(event.node),
+            Self::Move(event) => Some(event.node),
             _ => None,
         }
     }
-}
-
-/// Fact that a node reports because no command shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Note {
-    /// The sender is the leader.
-    Leads {
-        /// Its term.
-        term: u64,
-    },
-    /// The present voters.
-    Voters(BTreeSet<NodeId>),
-    /// A member does not answer the leader.
-    Lost(NodeId),
-    /// A lost member answers again.
-    Back(NodeId),
-    /// The process of the sender started.
-    Started {
-        /// Guests that kept running while it was down.
-        adopted: Vec<VmId>,
-    },
-    /// The sender could not fetch an image. It reports this once for each image until the image is complete.
-    ImageFailing {
-        /// The image.
-        image: ImageId,
-        /// Cause of the failure, for people.
-        reason: String,
-        /// True if the sender will try again without a request of a user.
-        retrying: bool,
-    },
-    /// The sender reaches another node by another network path than before, and this has lasted for a while.
-    Path {
-        /// The other node.
-        to: NodeId,
-        /// True if packets go directly from host to host, false if they go through a relay or other nodes.
-        is_direct: bool,
-    },
 }
 
 /// The kept part of the cluster's history.

@@ -37,6 +37,8 @@ pub mod limits;
 mod log;
 mod login;
 mod membership;
+mod move_plan;
+mod moves;
 mod names;
 mod network;
 mod node;
@@ -71,9 +73,9 @@ pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use definition::{
-    Allow, Applies, BackupPolicy, CardDefinition, DefineVm, Definitions, Difference, DiskDefinition, FirstBoot,
-    LanAddress, Listeners, MacAddress, Mebibytes, Network, Outbound, PlacementRules, Ports, Publication, Retention,
-    Rpo, Schedule, VmDefinition, VolumeDefinition,
+    Allow, Applies, BackupPolicy, CardDefinition, CpuModel, DefineVm, Definitions, Difference, DiskDefinition,
+    FirstBoot, LanAddress, Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound, PlacementRules, Ports,
+    Publication, Retention, Rpo, Schedule, VmDefinition, VolumeDefinition,
 };
 pub use disk::Disk;
 pub use disk_groups::{DiskDuty, DiskGroup, GroupDisk};
@@ -95,6 +97,11 @@ pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
+pub use move_plan::{MoveKind, MoveMode, Obstacle, PlannedMove, RunHardware};
+pub use moves::{
+    Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent, MoveEventKind, MoveStage,
+    MoveStep, Moves,
+};
 pub use names::{LanName, NameError, TargetName, VolumeName};
 pub use network::{Grant, ListenedPort, MeshRoutes, Reachability, RoutedGuest, RouterConfig};
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};

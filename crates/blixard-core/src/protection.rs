@@ -67,7 +67,9 @@ impl State {
 
     /// Returns true if a node has to ask for its lease: for its guests, or to show that it is back.
     pub fn needs_lease(&self, node: NodeId) -> bool {
-        self.is_fenced(node) || self.protected_vms().any(|(_, at, _)| at.node == node)
+        self.is_fenced(node)
+            || self.protected_vms().any(|(_, at, _)| at.node == node)
+            || self.vms_moving_to(node).any(|vm| self.availability.protections.contains_key(&vm.id))
     }
 
     /// Returns the orders that the guards of a node have to get once.
@@ -83,10 +85,12 @@ impl State {
 
     /// Returns the VMs that a grant under this lease epoch covers, or none if this state has another lease epoch.
     ///
-    /// A running VM leaves a node only after a fence, which ends the lease epoch. So each VM that is placed on the node
-    /// under that epoch stays there until the grant has ended.
+    /// A running VM leaves a node only after a fence, which ends the lease epoch, or in a move, which has stopped its
+    /// guest. A grant also covers the next placement of a VM that moves here, so that its guest need not wait for one.
+    /// The guard holds that guest until the move is committed.
     pub fn covered_vms(&self, node: NodeId, epoch: u64) -> Option<BTreeMap<VmId, u64>> {
         self.availability.leases.get(&node).filter(|lease| lease.epoch == epoch)?;
-        Some(self.vms_on(node).map(|vm| (vm.id, vm.epoch)).collect())
+        let arriving = self.vms_moving_to(node).map(|vm| (vm.id, vm.epoch + 1));
+        Some(self.vms_on(node).map(|vm| (vm.id, vm.epoch)).chain(arriving).collect())
     }
 }

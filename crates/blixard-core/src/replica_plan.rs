@@ -24,18 +24,19 @@ impl State {
         present: &BTreeSet<NodeId>,
         reachable: &BTreeSet<NodeId>,
     ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
-        let of_vms =
-            self.vms.values().filter(|vm| self.definition(vm).replicas_wanted() > 0).map(|vm| DiskId::of_vm(vm.id));
+        let needs_one =
+            |vm: &&crate::Vm| self.definition(vm).replicas_wanted() > 0 || self.moves.active.contains_key(&vm.id);
+        let of_vms = self.vms.values().filter(needs_one).map(|vm| DiskId::of_vm(vm.id));
         let others = self.storage.volumes.keys().chain(self.storage.replicas.keys());
         let ids: BTreeSet<DiskId> = of_vms.chain(others.map(|disk| self.group_id_of(*disk))).collect();
         if ids.is_empty() {
             return Vec::new();
         }
 
-        let loads = self.loads(None);
-        let free = |node: &Node| node.capacity.allocatable().minus(loads[&node.id].used()).disk_mib;
-        let free_mib = self.nodes.values().map(|node| (node.id, free(node))).collect();
-        let mut choice = Choice { present, reachable, free_mib };
+        // A node that is being drained keeps a replica until another one has it.
+        let present = &present.iter().copied().filter(|node| self.moves.drain_of(*node).is_none()).collect();
+        let reachable = &reachable.iter().copied().filter(|node| !self.moves.cordons.contains_key(node)).collect();
+        let mut choice = Choice { present, reachable, free_mib: self.free_disk_mib() };
 
         let groups = ids.into_iter().filter_map(|id| self.disk_group(id));
         let settled = groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
@@ -47,6 +48,17 @@ impl State {
             (!is_done).then_some((group.id, nodes))
         };
         settled.filter_map(change).collect()
+    }
+
+    fn free_disk_mib(&self) -> BTreeMap<NodeId, u64> {
+        let loads = self.loads(None);
+        let free = |node: &Node| node.capacity.allocatable().minus(loads[&node.id].used()).disk_mib;
+        self.nodes.values().map(|node| (node.id, free(node))).collect()
+    }
+
+    /// Returns the nodes that would have the replicas of a group if only these counted.
+    pub(crate) fn replica_nodes_among(&self, group: &DiskGroup, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        self.replica_nodes(group, &mut Choice { present: nodes, reachable: nodes, free_mib: self.free_disk_mib() })
     }
 
     fn replica_nodes(&self, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
@@ -83,7 +95,7 @@ impl State {
     fn may_copy_to(&self, group: &DiskGroup, node: NodeId) -> bool {
         let Some((vm, node)) = self.vms.get(&VmId(group.id.0)).zip(self.nodes.get(&node)) else { return true };
         let definition = self.definition(vm);
-        check_labels(&definition, node).and(self.check_networks(node.id, &definition)).is_ok()
+        check_labels(&definition, node).and(self.check_devices(node.id, &definition)).is_ok()
             && self.image_for(node, vm, |_| true).is_ok()
     }
 }

@@ -88,6 +88,9 @@ pub struct State {
     /// LANs, and the networks that each node can give to guests.
     #[serde(skip)]
     pub lans: crate::Lans,
+    /// Moves, cordons and suspended guests.
+    #[serde(skip)]
+    pub moves: crate::Moves,
 }
 
 impl State {

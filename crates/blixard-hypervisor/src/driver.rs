@@ -1,5 +1,7 @@
 //! Interface of every driver, and its errors.
 
+pub(crate) mod migrator;
+
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -135,8 +137,8 @@ pub trait Driver: Send + Sync {
         Err(GuestError::Unsupported)
     }
 
-    /// Turns the folder of a replica into that of a volume, or into that of this VM, which then counts as stopped. A
-    /// folder that is in the way goes to [`Place::SetAside`](crate::Place::SetAside).
+    /// Turns the folder of a replica into that of a volume, or into that of this VM, which then counts as stopped unless its
+    /// guest has [arrived](Launch::arrival) there. A folder that is in the way goes to [`Place::SetAside`](crate::Place::SetAside).
     fn promote(&self, _id: &str, _vm: Option<&Launch>) -> Result<(), GuestError> {
         Err(GuestError::Unsupported)
     }
@@ -175,6 +177,11 @@ pub trait Driver: Send + Sync {
 
     /// Ends the vm at once and returns when it has ended. Succeeds for a vm that does not run.
     fn kill(&self, vm: &str) -> Result<(), StopError>;
+
+    /// Returns the means to move guests, if the driver has them.
+    fn migrator(&self) -> Option<&dyn migrator::Migrator> {
+        None
+    }
 
     /// Returns the optional features that work on this host. The default is the contract of release 0.1.0.
     fn capabilities(&self) -> Capabilities {

@@ -6,6 +6,8 @@
 //! when a user types `poweroff`. Its disk has no file, and exists once a run has started in its folder. Its
 //! replica is an empty file. A guest that executes nothing keeps every lease.
 
+mod migration;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -345,6 +347,14 @@ impl Driver for FakeDriver {
 
     fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
         Ok(self.shared.root.promote(id, vm)?)
+    }
+
+    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
+        Ok(self.shared.root.demote(id, is_vm)?)
+    }
+
+    fn migrator(&self) -> Option<&dyn crate::Migrator> {
+        Some(self)
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {

@@ -41,6 +41,13 @@ pub(crate) const FROZEN_FILE: &str = "frozen";
 pub(crate) const POINT_FILE: &str = "point";
 /// Socket at which QEMU exports the disks of points.
 pub(crate) const POINT_SOCKET: &str = "point.sock";
+/// File with the id of the move that brings a guest into this folder, until that guest executes.
+pub(crate) const ARRIVAL_FILE: &str = "arrival";
+/// Empty file that exists while the guest may be being sent to another host.
+pub(crate) const DEPARTURE_FILE: &str = "departure";
+/// Memory and devices of a suspended guest, and the record that makes them valid.
+pub(crate) const MEMORY_FILE: &str = "memory.img";
+pub(crate) const SAVED_FILE: &str = "saved.json";
 const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
@@ -76,6 +83,20 @@ pub(crate) enum FileAccess {
     Reopen,
     /// Connects to a socket in this folder, without listing it.
     Folder,
+    /// Reads it once from its beginning.
+    Stream,
+}
+
+/// Origin of the guest of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Origin {
+    #[default]
+    Boot,
+    /// It comes from another host, where it has started at this time.
+    Host(Option<u64>),
+    /// It was suspended, with this many MiB of memory.
+    File(u64),
 }
 
 /// Instructions for a guard. The driver writes them, and the guard reads them once.
@@ -115,6 +136,11 @@ pub(crate) struct Plan {
     /// Taps that the guard creates on bridges of the host.
     #[serde(default)]
     pub(crate) bridge_ports: Vec<crate::bridge::Port>,
+    #[serde(default)]
+    pub(crate) origin: Origin,
+    /// True to suspend the guest when the host shuts down.
+    #[serde(default)]
+    pub(crate) suspends_with_host: bool,
 }
 
 /// State that a guard records while it runs.
@@ -134,6 +160,9 @@ pub(crate) struct GuardRecord {
     /// Error of the last attempt to switch the guest to the file.
     #[serde(default)]
     pub(crate) unsettled: Option<String>,
+    /// Error of the last attempt to suspend the guest.
+    #[serde(default)]
+    pub(crate) unsuspended: Option<String>,
     pub(crate) accelerator: Accelerator,
     /// Reason why the hypervisor shares the node's user, if it does.
     #[serde(default)]
@@ -247,11 +276,10 @@ impl Folder {
             MONITOR_SOCKET,
             AGENT_SOCKET,
             GUARD_STDERR_FILE,
+            DEPARTURE_FILE,
+            ARRIVAL_FILE,
         ] {
-            match fs::remove_file(self.path.join(file)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            remove_file(&self.path.join(file))?;
         }
         Ok(())
     }
@@ -341,6 +369,13 @@ impl Folder {
     fn write<T: Serialize>(&self, file: &str, record: &T) -> io::Result<()> {
         write_record(&self.path.join(file), record)
     }
+}
+
+/// Removes a file. Returns false if there was none.
+pub(crate) fn remove_file(path: &Path) -> io::Result<bool> {
+    fs::remove_file(path)
+        .map(|()| true)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(false) } else { Err(error) })
 }
 
 /// Reads a JSON record; returns none when the file does not exist.

@@ -64,6 +64,16 @@ pub struct Launch {
     pub login_authority: Option<String>,
     /// Lease under which the guest runs from its start. It stays paused until a permit covers it.
     pub lease: Option<LeaseTerms>,
+    /// One of QEMU's CPU models, in place of the host's processor.
+    pub cpu_model: Option<String>,
+    /// Version of the standard PC, in place of the newest one.
+    pub machine_type: Option<String>,
+    /// True to suspend the guest when the host shuts down. The next launch of its run continues it.
+    pub suspends_with_host: bool,
+    /// Earlier run whose suspended guest continues, in place of a boot.
+    pub resumes_run: Option<u64>,
+    /// Id of the move that brings the guest from another host.
+    pub arrival: Option<String>,
 }
 
 /// Linux kernel that is started directly.
@@ -153,6 +163,11 @@ impl Launch {
             seed: None,
             login_authority: None,
             lease: None,
+            cpu_model: None,
+            machine_type: None,
+            suspends_with_host: false,
+            resumes_run: None,
+            arrival: None,
         }
     }
 
@@ -181,6 +196,8 @@ impl Launch {
             format!("a VM needs exactly 1 network card outside of LANs, and can have {NETWORK_CARDS_MAX} in all")
         })?;
         ensure(self.volumes.len() <= VOLUMES_MAX, "volumes", || format!("a VM can have {VOLUMES_MAX}"))?;
+        let is_name = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        ensure(self.cpu_model.iter().chain(&self.machine_type).all(is_name), "cpu_model", || "is not a name".into())?;
         self.disks.iter().try_for_each(Disk::validate)?;
         self.volumes.iter().try_for_each(Volume::validate)?;
         self.network_cards.iter().try_for_each(NetworkCard::validate)?;

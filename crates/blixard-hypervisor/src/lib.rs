@@ -12,6 +12,7 @@
 //! - [`settle`](Driver::settle) switches a guest from the image server to the image file, once the file is complete.
 //! - [`read_point`](Driver::read_point) and [`restore_point`](Driver::restore_point) copy and replace a VM's disks.
 //! - [`enforce_lease`](Driver::enforce_lease) lets a guest execute only while a [`PermitFile`] allows it.
+//! - [`migrator`](Driver::migrator) moves a running guest to another host, or into a file.
 //! - Volumes and replicas have folders of their own: see [`Place`].
 //! - [`list`](Driver::list) returns the state of all vms, and [`wait_change`](Driver::wait_change) blocks until it may
 //!   have changed.
@@ -24,7 +25,7 @@
 //! ```text
 //! node ──launch──> guard ──owns──> qemu          the guard has a session of its own and outlives the node
 //!   │                │  └─ two monitors and the serial console: private socket pairs
-//!   ├─ control.sock ─┤     one JSON order per line: stop, kill, settle, enforce, release
+//!   ├─ control.sock ─┤     one JSON order per line: stop, kill, settle, enforce, release, hold, suspend
 //!   ├─ console.sock ─┘     raw bytes, several viewers
 //!   └─ monitor.sock, agent.sock ──> qemu         tunnels and live changes; the agent in the guest
 //! ```
@@ -54,6 +55,8 @@
 //! | `monitor.sock`, `agent.sock` | guard | listening sockets that it passes to the hypervisor |
 //! | `uefi-vars.fd` | driver, then the guest | variables of the UEFI firmware |
 //! | `point`, `point.sock`, `frozen` | driver | nothing; they exist while a point is read, and while the guest may be frozen for it |
+//! | `departure`, `arrival` | driver | nothing, or the id of the move; they exist while the guest moves |
+//! | `memory.img`, `saved.json` | guard | memory and description of a suspended guest |
 //! | `restored.qcow2` | driver | the disk that a restore is writing |
 //! | `lock` | guard | a file lock held while the guard lives: a vm never has two guards |
 //! | `guard.stderr` | guard | panic messages, otherwise empty |
@@ -96,6 +99,7 @@ mod host;
 mod identity;
 mod launch;
 mod log;
+mod migration;
 mod nbd;
 mod observe;
 mod observed;
@@ -116,6 +120,7 @@ pub use disk::{
     BootNeeds, DiskFacts, InspectError, KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, raw_image,
     unpack_disk,
 };
+pub use driver::migrator::Migrator;
 pub use driver::{
     Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
     StopError,
@@ -126,6 +131,7 @@ pub use host::watchdog::{Watchdog, is_shutting_down};
 pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
 pub use launch::{Disk, Kernel, Lan, Launch, NetworkCard, Volume};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
+pub use migration::{Departure, GuestDescription};
 pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
 pub use permit::{LeaseTerms, PermitFile, boot_time_ms};
 pub use point::{CHUNK_BYTES, GuestActivity, Piece, Place, StoredDisk, Tracking};

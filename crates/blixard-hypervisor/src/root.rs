@@ -80,7 +80,7 @@ impl Root {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (replica, target) = (self.stored(Place::Replicas, id)?, self.idle_folder(id, vm.is_some())?);
-        if let Some(launch) = vm {
+        if let Some(launch) = vm.filter(|launch| !crate::migration::has_arrived(&replica, launch)) {
             write_as_stopped(&replica, launch)?;
             replica.mark_disk()?;
         }
@@ -98,6 +98,7 @@ impl Root {
         if !source.exists() {
             return Ok(());
         }
+        crate::migration::SavedGuest::discard(&source)?;
         if replica.exists() {
             fs::remove_dir_all(replica.path())?;
         }

@@ -107,7 +107,8 @@ pub fn held_namespace(vms: &Path) -> io::Result<Option<OwnedFd>> {
         // The process id may have been reused before the file was opened.
         guard.is_alive().then(|| namespace.into())
     };
-    Ok(fs::read_dir(vms)?.flatten().find_map(open))
+    let arriving = fs::read_dir(crate::Place::Replicas.folder(vms)).into_iter().flatten();
+    Ok(fs::read_dir(vms)?.chain(arriving).flatten().find_map(open))
 }
 
 /// Returns true if the last run of a VM in this folder was started without a router.

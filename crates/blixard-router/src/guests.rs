@@ -81,7 +81,10 @@ impl Guests {
         self.router.set_setup(setup);
 
         let setup = self.router.setup();
-        let is_listed = |address: &Ipv4Addr| setup.config.guests.iter().any(|guest| guest.address == *address);
+        let is_listed = |address: &Ipv4Addr| {
+            setup.config.guests.iter().any(|guest| guest.address == *address)
+                && !setup.config.arriving.contains(address)
+        };
         for (address, _) in self.attached.extract_if(.., |address, _| !is_listed(address)) {
             self.router.guests().remove(&address);
             // Its VM now runs elsewhere. The command fails if the hypervisor has ended meanwhile.
@@ -125,10 +128,11 @@ impl Guests {
         self.attached.is_empty()
     }
 
-    /// Switches the tap of a guest on, if it has one.
+    /// Switches the tap of a guest on, if it has one and runs here.
     fn attach(&mut self, guest: &RoutedGuest) -> anyhow::Result<()> {
         let (address, tap) = (guest.address, tap_name(guest.address));
-        let Ok(interface) = if_nametoindex(&*tap) else { return Ok(()) };
+        let is_here = !self.router.setup().config.arriving.contains(&address);
+        let Some(interface) = if_nametoindex(&*tap).ok().filter(|_| is_here) else { return Ok(()) };
         if let Some(attached) = self.attached.get(&address).filter(|it| it.interface == interface) {
             attached.rule.send_if_modified(|rule| std::mem::replace(rule, guest.outbound) != guest.outbound);
             return Ok(());

@@ -21,17 +21,8 @@ const RETRY_WRITE_EVERY_MS: u64 = 500;
 pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection: Option<u64>) {
     world.with_fleet(|fleet| {
         fleet.guards.iter_mut().filter(|it| it.is_of(host, vm)).for_each(|it| it.has_ended = true);
-        fleet.guards.push(Guard {
-            guest: Guest { vm, host, epoch, number: fleet.guards.len() },
-            enforcer: Enforcer::new(protection),
-            has_ended: false,
-            timer_ms: None,
-            look_ms: Some(0),
-            executes: protection.is_none(),
-            pause_ms: None,
-            retry_ms: None,
-            of_original: None,
-        });
+        let guard = Guard::new(Guest { vm, host, epoch, number: fleet.guards.len() }, Enforcer::new(protection));
+        fleet.guards.push(Guard { executes: protection.is_none(), ..guard });
     });
 }
 
@@ -40,6 +31,7 @@ pub(crate) fn power_lost(world: &World, number: u64) {
     world.with_fleet(|fleet| {
         let replicas = std::mem::take(&mut fleet.host(number).replicas);
         let replicas = replicas.into_iter().map(|(vm, copy)| (vm, copy.after_power_loss())).collect();
+        fleet.guards.iter_mut().for_each(|it| it.has_ended |= it.is_arriving && it.guest.host == number);
         *fleet.host(number) = HostState { replicas, ..HostState::default() };
     });
 }
@@ -62,7 +54,8 @@ pub(crate) fn leave_original(world: &World, number: u64) {
 
 pub(crate) fn paused_guests(world: &World, host: u64) -> BTreeMap<VmId, Halted> {
     world.with_fleet(|fleet| {
-        let paused = fleet.guards.iter().filter(|it| it.is_of(host, it.guest.vm) && !it.executes);
+        let paused =
+            fleet.guards.iter().filter(|it| it.is_of(host, it.guest.vm) && !it.executes && it.held_for.is_none());
         paused.map(|it| (it.guest.vm, Halted::new("it is paused".to_owned(), true))).collect()
     })
 }
@@ -101,7 +94,7 @@ pub(crate) async fn run(world: Arc<World>) {
     loop {
         SimRuntime::sleep(TICK).await;
         world.with_fleet(|Fleet { hosts, guards, oracle, is_gentle }| {
-            for guard in guards.iter_mut().filter(|guard| !guard.has_ended) {
+            for guard in guards.iter_mut().filter(|guard| !guard.has_ended && !guard.is_arriving) {
                 guard.tick(&world, hosts.entry(guard.guest.host).or_default(), oracle, *is_gentle);
             }
         });
@@ -115,8 +108,28 @@ fn judge(world: &World, result: Result<(), String>) {
 }
 
 impl Guard {
-    fn is_of(&self, host: u64, vm: VmId) -> bool {
-        !self.has_ended && self.of_original.is_none() && (self.guest.host, self.guest.vm) == (host, vm)
+    /// Returns the guard of a paused guest.
+    pub(crate) fn new(guest: Guest, enforcer: Enforcer) -> Self {
+        Self {
+            guest,
+            enforcer,
+            has_ended: false,
+            timer_ms: None,
+            look_ms: Some(0),
+            executes: false,
+            pause_ms: None,
+            retry_ms: None,
+            of_original: None,
+            held_for: None,
+            is_arriving: false,
+        }
+    }
+
+    pub(crate) fn is_of(&self, host: u64, vm: VmId) -> bool {
+        !self.has_ended
+            && !self.is_arriving
+            && self.of_original.is_none()
+            && (self.guest.host, self.guest.vm) == (host, vm)
     }
 
     fn read_permit(&mut self, host: &HostState) {

@@ -27,7 +27,7 @@ fn show(seed: u64, report: &Report) {
     let tally = report.tally;
     println!(
         "seed {seed}: history {:016x}, {} written, {} unknown, {} failed, {} read, {} entries, {} crashes, {} torn, \
-         {} cuts, {} pauses, {} joins, {} removals, {} launches, {} releases, {} failovers",
+         {} cuts, {} pauses, {} joins, {} removals, {} launches, {} releases, {} failovers, {} moves",
         report.history,
         tally.acknowledged,
         tally.unknown,
@@ -42,7 +42,8 @@ fn show(seed: u64, report: &Report) {
         tally.removals,
         tally.launches,
         tally.releases,
-        tally.failovers
+        tally.failovers,
+        tally.moves
     );
     for violation in report.violations.iter().take(5) {
         println!("    violation: {violation}");

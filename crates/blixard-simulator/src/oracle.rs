@@ -59,6 +59,8 @@ pub struct Tally {
     pub releases: u64,
     /// Replicas that have become the disks of their VMs.
     pub failovers: u64,
+    /// Moves that have ended on their new node.
+    pub moves: u64,
 }
 
 #[derive(Default)]

@@ -52,11 +52,13 @@ pub enum Planted {
     ResumeAfterFullDisk,
     /// A replica confirms a point before it has flushed it.
     ConfirmedBeforeFlush,
+    /// The old node of a move resumes its guest after a read of the state, and not after a cancellation.
+    ResumeWithoutCancel,
 }
 
 impl Planted {
     /// All bugs.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::NoFsync,
         Self::ForgottenVote,
         Self::StaleRead,
@@ -81,6 +83,7 @@ impl Planted {
         Self::LeaseEpochIgnored,
         Self::ResumeAfterFullDisk,
         Self::ConfirmedBeforeFlush,
+        Self::ResumeWithoutCancel,
     ];
 
     /// Returns true for a bug that only the scenario with protected VMs can find.
@@ -115,6 +118,7 @@ impl Planted {
             Self::LeaseEpochIgnored => "lease-epoch-ignored",
             Self::ResumeAfterFullDisk => "resume-after-full-disk",
             Self::ConfirmedBeforeFlush => "confirmed-before-flush",
+            Self::ResumeWithoutCancel => "resume-without-cancel",
         }
     }
 }

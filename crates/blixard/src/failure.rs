@@ -138,6 +138,11 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                 ClientError::Unreachable(_) => {
                     Some("check that the node runs, and that its UDP port is reachable from this host".to_owned())
                 }
+                // Replicas store the text of this rejection, so it stays as it was released.
+                ClientError::Fault(fault) if fault.message.contains("has vms placed on it") => Some(
+                    "`blixard cluster drain NODE` or `blixard cluster leave --drain` moves them to other nodes"
+                        .to_owned(),
+                ),
                 ClientError::Lost(_) => Some("check whether the request took effect before you retry it".to_owned()),
                 ClientError::Unreadable(_) => Some("use the same version of Blixard as the node".to_owned()),
                 ClientError::Ambiguous(_) => {

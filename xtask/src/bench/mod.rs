@@ -22,6 +22,7 @@ mod limit;
 mod load;
 mod login;
 mod logs;
+mod migrate;
 mod reach;
 mod replicate;
 mod samples;
@@ -174,6 +175,11 @@ const BENCHES: &[Bench] = &[
         name: "guest-net",
         about: "traffic of guests to the outside and between hosts, compared with QEMU, passt, NAT and wireguard-go; needs root",
         run: guest_net::run,
+    },
+    Bench {
+        name: "migrate",
+        about: "duration and pause of a live move, compared with QEMU's migration and mirror over TCP; needs root",
+        run: migrate::run,
     },
     Bench { name: "hop", about: "one stream through another node, compared with a direct one", run: hop::run },
     Bench {

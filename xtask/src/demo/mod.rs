@@ -11,6 +11,7 @@
 mod dashboard;
 mod failover;
 mod guest_vm;
+mod moves;
 mod network;
 mod progress;
 mod replication;
@@ -41,6 +42,7 @@ pub fn run(keep: bool) -> Result<()> {
         }
         steps::use_guests(&mut cluster, &mut progress, &vm)?;
         network::run(&mut cluster, &mut progress, &vm)?;
+        moves::run(&mut cluster, &mut progress)?;
         snapshots::run(&mut cluster, &mut progress)?;
         failover::run(&mut cluster, &mut progress, vm.node)?;
         steps::crashes(&mut cluster, &mut progress, &vm)?;

@@ -21,7 +21,7 @@ mod initramfs;
 mod login;
 mod modules;
 mod packages;
-mod qmp;
+pub(crate) mod qmp;
 
 pub(crate) use boot_check::page;
 

@@ -1,4 +1,4 @@
-//! The part of QEMU's control protocol that is needed to press the power button of a guest under test.
+//! A small client of QEMU's control protocol, for guests that no node runs.
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -12,14 +12,14 @@ use std::time::Duration;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection to one QEMU process.
-pub(super) struct Qmp {
+pub(crate) struct Qmp {
     reader: BufReader<UnixStream>,
     writer: UnixStream,
 }
 
 impl Qmp {
     /// Connects and leaves the negotiation mode.
-    pub(super) fn connect(socket: &Path) -> Result<Self> {
+    pub(crate) fn connect(socket: &Path) -> Result<Self> {
         let writer = UnixStream::connect(socket).with_context(|| format!("connect to {}", socket.display()))?;
         writer.set_read_timeout(Some(ANSWER_TIMEOUT))?;
         let mut qmp = Self { reader: BufReader::new(writer.try_clone()?), writer };
@@ -32,8 +32,13 @@ impl Qmp {
     }
 
     /// Runs a command without arguments, and returns its result.
-    pub(super) fn execute(&mut self, command: &str) -> Result<Value> {
-        let request = json!({ "execute": command });
+    pub(crate) fn execute(&mut self, command: &str) -> Result<Value> {
+        self.call(command, json!({}))
+    }
+
+    /// Runs a command, and returns its result.
+    pub(crate) fn call(&mut self, command: &str, arguments: Value) -> Result<Value> {
+        let request = json!({ "execute": command, "arguments": arguments });
         writeln!(self.writer, "{request}").with_context(|| format!("send {command} to QEMU"))?;
         loop {
             let answer = self.line().with_context(|| format!("wait for the answer to {command}"))?;
@@ -48,7 +53,7 @@ impl Qmp {
     }
 
     /// Reads messages until QEMU reports the event, and returns the event's data.
-    pub(super) fn wait_for_event(&mut self, name: &str) -> Result<Value> {
+    pub(crate) fn wait_for_event(&mut self, name: &str) -> Result<Value> {
         loop {
             let message = self.line().with_context(|| format!("wait for QEMU's event {name}"))?;
             if message["event"] == name {

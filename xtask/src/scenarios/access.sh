@@ -96,6 +96,15 @@ else
     blixard vm set debian --vcpus 2 | grep 'started without room'
 fi
 
+step "the guest moves there and back, with its added memory"
+facts() { blixard vm exec --timeout 10m debian 'cat /proc/sys/kernel/random/boot_id; nproc; grep MemTotal /proc/meminfo'; }
+before=$(facts)
+blixard vm set debian --unset node
+for node in 1 2; do
+    blixard vm migrate debian --to $node
+    same "$(facts)" "$before"
+done
+
 step "the disk grows at once, and the memory shrinks with a restart"
 blixard vm set debian --disk 12G --memory 768M | grep 'cannot shrink'
 blixard vm status debian | grep '^until restart .* 1[.][23].* GiB'

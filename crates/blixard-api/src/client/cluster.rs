@@ -38,10 +38,21 @@ impl Client {
     /// See [`ClientError`]. [`Ambiguous`](ClientError::Ambiguous) when the client knows more than one node: if the
     /// intended one is unreachable, another one would leave in its place.
     pub async fn leave(&self, force: bool) -> Result<NodeId, ClientError> {
-        if self.peers.len() > 1 {
-            return Err(ClientError::Ambiguous(self.peers.len()));
-        }
+        self.check_one_node()?;
         self.call(Method::POST, "/v1/cluster/leave", Some(&RemoveNode { force })).await
+    }
+
+    /// Returns the node that [`leave`](Self::leave) would remove.
+    ///
+    /// # Errors
+    /// Those of that request.
+    pub async fn own_node(&self) -> Result<NodeId, ClientError> {
+        self.check_one_node()?;
+        Ok(self.limits(None).await?.node)
+    }
+
+    fn check_one_node(&self) -> Result<(), ClientError> {
+        if self.peers.len() > 1 { Err(ClientError::Ambiguous(self.peers.len())) } else { Ok(()) }
     }
 
     /// Removes a node from the cluster.

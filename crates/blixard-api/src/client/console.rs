@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use blixard_core::{RequestId, VmName};
+use blixard_core::{RequestId, UnixMs, VmId, VmName, VmPhase};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::upgrade::Upgraded;
@@ -20,6 +20,7 @@ use super::{Client, ClientError, unreachable, upgrade_request};
 use crate::console::{ConsolePosition, ConsoleQuery, bytes_after};
 use crate::fault::FaultKind;
 use crate::headers::CONSOLE_UPGRADE;
+use crate::views::VmView;
 
 /// Most bytes of input that are kept for sending them again. This is more than can be in flight.
 const KEPT_INPUT_BYTES_MAX: usize = 1 << 20;
@@ -36,7 +37,7 @@ const RETRY_WAIT: Duration = Duration::from_millis(200);
 type Stream = TokioIo<Upgraded>;
 
 /// Serial console of a vm, in both directions. When its connection is lost, it continues over another connection or
-/// another node, without missing or repeated bytes. It ends when the guest ends, or after 30 s of failed reconnects.
+/// another node, without missing or repeated bytes. It follows a live move, in whose pause input is lost. It ends when the guest ends, or after 30 s of failed reconnects.
 ///
 /// The caller must keep reading, because reads drive the reconnection. A reader that falls far behind misses output
 /// that the node no longer keeps.
@@ -44,6 +45,7 @@ pub struct Console {
     client: Client,
     name: VmName,
     id: RequestId,
+    boot: Option<Boot>,
     connection: Connection,
     /// Position in the output up to which it was read.
     output_position: u64,
@@ -57,9 +59,30 @@ pub struct Console {
     writer: Option<Waker>,
 }
 
+/// One boot of a guest, and its placement. A live move changes only the latter.
+#[derive(Clone, Copy, PartialEq)]
+struct Boot {
+    vm: VmId,
+    since: UnixMs,
+    epoch: u64,
+}
+
+impl Boot {
+    fn of(view: &VmView) -> Option<Self> {
+        Some(Self {
+            vm: view.id,
+            since: view.since.filter(|_| view.phase == VmPhase::Running.word())?,
+            epoch: view.epoch,
+        })
+    }
+}
+
+/// New stream of a console. With a boot, the console itself is a new one, on the node to which the guest has moved.
+type Reconnected = (ConsolePosition, Stream, Option<Boot>);
+
 enum Connection {
     Open(Stream),
-    Reconnecting(BoxFuture<'static, Option<(ConsolePosition, Stream)>>),
+    Reconnecting(BoxFuture<'static, Option<Reconnected>>),
     Ended,
 }
 
@@ -72,12 +95,13 @@ impl Client {
         let mut id = RequestId([0; 16]);
         getrandom::fill(&mut id.0).map_err(|error| unreachable(anyhow!("generate a console id: {error}")))?;
         // If the queried node is lost, the console needs to know another one.
-        let (members, opened) = tokio::join!(self.with_members(), self.console(name, id, None));
+        let (members, view, opened) = tokio::join!(self.with_members(), self.vm(name), self.console(name, id, None));
         let (position, stream) = opened?;
         Ok(Console {
             client: members.unwrap_or_else(|_| self.clone()),
             name: name.clone(),
             id,
+            boot: view.ok().as_ref().and_then(Boot::of),
             connection: Connection::Open(stream),
             output_position: position.output,
             input: VecDeque::new(),
@@ -119,12 +143,28 @@ impl ClientError {
 
 /// Reconnects to a console, trying all members in turn. Returns `None` when the console has ended, or after
 /// `RECONNECT_TIMEOUT`.
-async fn reconnect(mut client: Client, name: VmName, id: RequestId, shown: u64) -> Option<(ConsolePosition, Stream)> {
+async fn reconnect(
+    mut client: Client,
+    name: VmName,
+    id: RequestId,
+    shown: u64,
+    boot: Option<Boot>,
+) -> Option<Reconnected> {
     let attempts = async {
         loop {
             match timeout(TRY_TIMEOUT, client.console(&name, id, Some(shown))).await {
-                Ok(Ok(found)) => return Some(found),
-                Ok(Err(error)) if !error.is_passing() => return None,
+                Ok(Ok((position, stream))) => return Some((position, stream, None)),
+                Ok(Err(error)) if !error.is_passing() => {
+                    let (before, view) = (boot?, client.vm(&name).await.ok()?);
+                    let now = Boot::of(&view)
+                        .filter(|now| (now.vm, now.since) == (before.vm, before.since) && now.epoch > before.epoch)?;
+                    match client.console(&name, id, None).await {
+                        Ok((position, stream)) => return Some((position, stream, Some(now))),
+                        // The new node may not have taken the guest over yet.
+                        Err(error) if error.is_passing() || view.options.moving_to.is_some() => {}
+                        Err(_) => return None,
+                    }
+                }
                 // Another node may reach the vm's node when this one does not.
                 Ok(Err(ClientError::Fault(_))) | Err(_) => client.switch_node().await,
                 Ok(Err(_)) => {}
@@ -184,11 +224,20 @@ impl AsyncRead for Console {
                     }
                     // Reconnects after an orderly end as well: a node in between may have lost its own connection.
                     _ => Connection::Reconnecting(
-                        reconnect(this.client.clone(), this.name.clone(), this.id, this.output_position).boxed(),
+                        reconnect(this.client.clone(), this.name.clone(), this.id, this.output_position, this.boot)
+                            .boxed(),
                     ),
                 },
                 Connection::Reconnecting(reconnecting) => match ready!(reconnecting.as_mut().poll(cx)) {
-                    Some((position, stream)) if this.keeps_input_after(position.input) => {
+                    Some((position, stream, Some(boot))) => {
+                        // The old node has taken the input that was sent.
+                        this.input.drain(..(this.sent - this.input_begin) as usize);
+                        (this.output_position, this.input_begin, this.sent) =
+                            (position.output, position.input, position.input);
+                        this.boot = Some(boot);
+                        Connection::Open(stream)
+                    }
+                    Some((position, stream, None)) if this.keeps_input_after(position.input) => {
                         (this.output_position, this.sent) = (position.output, position.input);
                         Connection::Open(stream)
                     }

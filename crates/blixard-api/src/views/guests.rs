@@ -52,6 +52,12 @@ pub struct VmOptionsView {
     /// Its cards in LANs.
     #[serde(default)]
     pub lans: Vec<super::LanCardView>,
+    /// Node to which it is moving.
+    #[serde(default)]
+    pub moving_to: Option<blixard_core::NodeId>,
+    /// True if its next start continues a saved guest.
+    #[serde(default)]
+    pub is_suspended: bool,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

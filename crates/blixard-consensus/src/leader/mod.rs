@@ -163,7 +163,8 @@ async fn run_round<E: Environment>(
         let replicas = on_steady_nodes(open.as_ref(), &set_aside, |open| state.plan_replicas(&present, open));
         let replicas = replicas.into_iter().map(|(group, nodes)| Change::SetReplicas { group, nodes });
         let protections = state.plan_protections(view.voters.len()).into_iter().map(Change::Availability);
-        let ahead: Vec<Change> = protections.chain(ends).chain(begins).chain(replicas).collect();
+        let drains = open.iter().flat_map(|open| state.plan_drains(open, E::wall_clock()));
+        let ahead: Vec<Change> = protections.chain(drains).chain(ends).chain(begins).chain(replicas).collect();
         (state.plan_membership(&raft_view), placements, state.plan_copies(&present), ahead, notes)
     });
     let placements = placements.into_iter().map(|(id, node, epoch)| {

@@ -143,6 +143,9 @@ impl State {
             Change::DefineLan(lan) => (AuditOperation::ChangeSettings, format!("network {} {lan}", lan.name)),
             Change::DeleteLan(name) => (AuditOperation::ChangeSettings, format!("delete network {name}")),
             Change::ConnectClient { node, .. } => (AuditOperation::ChangeSettings, format!("connect node={node}")),
+            Change::Move(change) if matches!(command.by, Actor::Client(_)) => {
+                (AuditOperation::ChangeSettings, self.move_object(change)?)
+            }
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
@@ -168,6 +171,7 @@ impl State {
             | Change::SetReplicas { .. }
             | Change::ReportStorage { .. }
             | Change::Availability(_)
+            | Change::Move(_)
             | Change::ReportNetworks { .. }
             | Change::RaiseLevel { .. } => return None,
         })

@@ -23,6 +23,9 @@ impl State {
                 let (epoch, fenced_at) = (self.next_number(), holder.is_none().then_some(at));
                 self.availability.leases.insert(node, Lease { epoch, holder, length_ms, fenced_at });
 
+                if holder.is_none() {
+                    self.cancel_moves(|_, it| it.from.node == node || it.to == node, "one of its nodes was fenced");
+                }
                 let here: Vec<VmId> = self.protected_vms().filter(|it| it.1.node == node).map(|it| it.0.id).collect();
                 for vm in here {
                     self.protection_mut(vm)?.obstacle = None;
@@ -35,6 +38,8 @@ impl State {
             AvailabilityChange::Protect(id) => {
                 let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
                 let is_new = self.definition(vm).ha && !self.availability.protections.contains_key(&id);
+                // The new node of a move may have prepared a guest without the lease.
+                self.check_not_moving(id)?;
                 self.add_lease(vm.placement.filter(|_| is_new).ok_or_else(outdated)?.node);
                 let number = self.next_number();
                 self.availability.protections.insert(id, Protection { number, is_enforced: false, obstacle: None });
@@ -68,7 +73,7 @@ impl State {
         self.availability.protections.get_mut(&vm).ok_or_else(outdated)
     }
 
-    fn add_lease(&mut self, node: NodeId) {
+    pub(super) fn add_lease(&mut self, node: NodeId) {
         if !self.availability.leases.contains_key(&node) {
             let lease = Lease { epoch: self.next_number(), holder: None, length_ms: lease_ms(250), fenced_at: None };
             self.availability.leases.insert(node, lease);

@@ -128,6 +128,7 @@ impl State {
         definition: VmDefinition,
         files: Vec<ConfigFile>,
     ) -> Result<Record, Rejection> {
+        self.check_not_moving(before.id).and(self.check_not_suspended(before.id))?;
         check::definition(&definition, &files, self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?)?;
         self.check_policy(&definition)?;
         self.check_volumes(before.id, before.placement.map(|placement| placement.node), &definition)?;
@@ -226,7 +227,7 @@ impl State {
                     None => (Applies::Now, None),
                     Some(reason) => (
                         Applies::NextPlacement,
-                        Some(format!("the VM stays on node {} with its disk: {reason}", node.id)),
+                        Some(format!("the VM stays on node {} until `blixard vm migrate`: {reason}", node.id)),
                     ),
                 },
             },

@@ -22,6 +22,10 @@ impl State {
         self.forget_disk_of(id);
         self.logins.unfinished.remove(&id);
         self.points.vms.remove(&id);
+        self.moves.ended.remove(&id);
+        for drain in self.moves.cordons.values_mut().filter_map(|cordon| cordon.drain.as_mut()) {
+            drain.failures.remove(&id);
+        }
         self.availability.protections.remove(&id);
         self.storage.salvages.retain(|_, salvage| salvage.vm != id);
         self.drop_replicas_of(DiskId::of_vm(id));

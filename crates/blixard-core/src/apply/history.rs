@@ -107,6 +107,7 @@ impl State {
             | Change::DeleteVolume(_)
             | Change::FailOver(_)
             | Change::ReportStorage { .. } => self.storage_event(&command.change).into_iter().collect(),
+            Change::Move(change) => self.move_event(change).into_iter().collect(),
             Change::Availability(change) => self.availability_event(change).into_iter().collect(),
             Change::ChangeSettings(_)
             | Change::SetReplicas { .. }

@@ -78,6 +78,7 @@ impl State {
             self.removed.pop_front();
         }
         self.removed.push_back(endpoint);
+        self.remove_moves_of(id);
         self.remove_storage_of(id);
         self.detach_vms_of(id);
         self.remove_copies_of(id);
@@ -112,7 +113,7 @@ impl State {
         let volumes = listed(volumes.map(|volume| &volume.definition.name));
         if !volumes.is_empty() {
             return Err(Rejection::Impossible(format!(
-                "node {id} has the volumes {volumes}: attach them to VMs of other nodes, delete them, or add --force"
+                "node {id} has the volumes {volumes}: run `blixard cluster drain {id}`, delete them, or add --force"
             )));
         }
         let last = || self.images.values().filter(|image| image.holders.iter().eq([&id]));
@@ -140,6 +141,7 @@ impl State {
             self.guests.remove(&vm);
             self.availability.protections.remove(&vm);
             self.cancel_jobs(vm, "the VM's node was removed");
+            self.abandon_run(vm, "its node was removed");
             self.assign_volumes(vm);
             self.disks.entry(DiskId::of_vm(vm)).and_modify(|disk| disk.holders.clear());
             if !self.has_whole_replica(DiskId::of_vm(vm)) {

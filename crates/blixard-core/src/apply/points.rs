@@ -150,6 +150,7 @@ impl State {
         if vm.desired.deleting {
             return Err(Rejection::VmDeleting(name.clone()));
         }
+        self.check_not_moving(vm.id)?;
         if self.awaits_failover(vm) || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id)) {
             return impossible(format!("VM {name} waits for a failover: see `blixard vm status {name}`"));
         }
@@ -194,7 +195,7 @@ impl State {
             }
             JobTask::DeleteBackup(..) => Ok(()),
             JobTask::Restore(source) => {
-                self.check_not_restoring(vm.id)?;
+                self.check_not_restoring(vm.id).and(self.check_not_suspended(vm.id))?;
                 let is_off = vm.is_run_over() || vm.desired.power == Power::Off && !vm.has_been_started();
                 if !is_off {
                     return impossible(format!("VM {name} is not stopped: run `blixard vm stop {name}` first"));
@@ -260,7 +261,7 @@ impl State {
     /// Checks that a VM or its snapshot can be cloned. Returns the node on which that happens.
     fn node_of_original(&self, id: VmId, snapshot: Option<PointId>, clone: &Vm) -> Result<NodeId, Rejection> {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        self.check_has_disk(vm)?;
+        self.check_has_disk(vm).and(self.check_not_moving(id))?;
         match snapshot {
             Some(point) => self.snapshot(vm, point).map(drop)?,
             None => self.check_not_restoring(id)?,

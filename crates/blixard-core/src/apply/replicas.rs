@@ -30,7 +30,8 @@ impl State {
             return Err(Rejection::UnknownNode(*unknown));
         }
         // A decision from before a failover or the removal of a node must not drop the copies that are left.
-        if group.node.is_none_or(|own| nodes.contains(&own)) || self.promotion_of(&group).is_some() {
+        let drops_target = group.vm().and(group.destination).is_some_and(|to| !nodes.contains(&to));
+        if group.node.is_none_or(|own| nodes.contains(&own)) || drops_target || self.promotion_of(&group).is_some() {
             return Err(Rejection::Impossible(format!("{} has changed its node", group.name)));
         }
         let existing = self.replicas_of(&group);
@@ -182,6 +183,7 @@ impl State {
         self.guests.remove(&id);
         self.disks.entry(DiskId::of_vm(id)).and_modify(|disk| disk.holders.clear());
         self.cancel_jobs(id, "the VM has failed over to another node");
+        self.abandon_run(id, "it has failed over");
         self.assign_volumes(id);
         self.move_protection(id, node);
         Answer::Vm { id, run }

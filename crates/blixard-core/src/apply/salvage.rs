@@ -14,7 +14,9 @@ impl State {
     /// Records the files of a VM that is about to fail over, if its node has any of its own.
     pub(super) fn add_salvage(&mut self, group: &DiskGroup, failover: &Failover) {
         let Some((vm, at)) = group.vm().and_then(|vm| Some((vm, self.vms.get(&vm)?.placement?))) else { return };
-        let has_own_disk = group.disks.iter().any(|disk| disk.id == group.id) && self.promotion_of(group).is_none();
+        // The guest of a move writes before its node reports the promotion.
+        let may_have_written = self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
+        let has_own_disk = group.disks.iter().any(|disk| disk.id == group.id) && may_have_written;
         if !has_own_disk || self.storage.salvages.values().filter(|it| it.vm == vm).count() >= SALVAGES_PER_VM_MAX {
             return;
         }

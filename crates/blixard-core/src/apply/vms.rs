@@ -45,6 +45,9 @@ impl State {
     /// Starts a vm. A vm that runs, or is about to run, keeps its run.
     pub(super) fn start_vm(&mut self, id: VmId) -> Outcome {
         self.check_not_restoring(id)?;
+        if self.vms.get(&id).is_some_and(|vm| !vm.should_run()) {
+            self.check_not_moving(id)?;
+        }
         let vm = self.vm_not_deleting(id)?;
         if vm.desired.power == Power::Off || vm.is_run_over() {
             vm.begin_run();
@@ -62,16 +65,22 @@ impl State {
         };
         vm.desired.power = Power::Off;
         vm.desired.stop_timeout_ms = stop_timeout_ms;
-        vm.answer()
+        let answer = vm.answer();
+        self.cancel_moves(|moving, _| moving == id, "it was stopped");
+        self.moves.suspended.remove(&id);
+        answer
     }
 
     pub(super) fn restart_vm(&mut self, id: VmId, timeout_ms: u64) -> Outcome {
         limits::stop_timeout(timeout_ms)?;
         self.check_not_restoring(id)?;
+        self.check_not_moving(id)?;
         let vm = self.vm_not_deleting(id)?;
         vm.desired.stop_timeout_ms = timeout_ms;
         vm.begin_run();
-        vm.answer()
+        let answer = vm.answer();
+        self.moves.suspended.remove(&id);
+        answer
     }
 
     /// Checks that a VM may be deleted, and that it has the expected revision.
@@ -92,6 +101,7 @@ impl State {
         if vm.placement.is_some() {
             vm.desired.deleting = true;
             vm.desired.power = Power::Off;
+            self.abandon_run(id, "it was deleted");
         } else {
             self.vms.remove(&id);
             self.forget_details(id);
@@ -161,6 +171,9 @@ impl State {
         vm.observed = Some(observed.clone());
         if observed.phase == Phase::Running && is_new_phase {
             self.count_start(image, node, at);
+        }
+        if observed.phase == Phase::Running && self.moves.suspended.get(&id).is_some_and(|run| *run < observed.run) {
+            self.moves.suspended.remove(&id);
         }
         if is_new_phase {
             self.guests.remove(&id);

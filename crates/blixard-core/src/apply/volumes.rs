@@ -171,7 +171,8 @@ impl State {
     }
 
     pub(super) fn report_arrival(&mut self, id: DiskId, promotion: Promotion, releases: u64) -> Outcome {
-        let group = self.disk_group(id).filter(|group| group.destination == Some(promotion.node));
+        let group =
+            self.disk_group(id).filter(|group| group.vm().is_none() && group.destination == Some(promotion.node));
         let group = group.filter(|group| self.promotion_of(group).is_none());
         let is_whole = self.replica(id, promotion.node).is_some_and(Replica::is_whole);
         let Some(group) = group.filter(|_| is_whole && self.volume(id).is_ok_and(|it| it.releases == releases)) else {

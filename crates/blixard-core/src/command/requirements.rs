@@ -1,6 +1,6 @@
 //! Feature level and role that each kind of change needs.
 
-use crate::{Change, ClientRole, FeatureLevel, Job, JobTask};
+use crate::{Change, ClientRole, FeatureLevel, Job, JobTask, MoveChange, MoveStep};
 
 impl Change {
     /// Returns the lowest feature level whose releases can read this change.
@@ -62,6 +62,7 @@ impl Change {
             | Self::DeleteLan(_)
             | Self::ReportNetworks { .. }
             | Self::ConnectClient { .. }
+            | Self::Move(_)
             | Self::ReportLogin { .. } => FeatureLevel::THIRD,
         }
     }
@@ -84,6 +85,7 @@ impl Change {
             | Self::RemoveTarget(_)
             | Self::DefineLan(_)
             | Self::DeleteLan(_)
+            | Self::Move(MoveChange::Cordon(_) | MoveChange::Drain(..) | MoveChange::Uncordon(_))
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
             Self::AddImage(_)
             | Self::DeleteImage(_)
@@ -101,6 +103,7 @@ impl Change {
             | Self::DeleteVolume(_)
             | Self::FailOver(_)
             | Self::ConnectClient { .. }
+            | Self::Move(MoveChange::Begin(..) | MoveChange::Step(.., MoveStep::Cancel(_)) | MoveChange::Suspend(_))
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::InitCluster { .. }
             | Self::AdmitNode { .. }
@@ -127,6 +130,7 @@ impl Change {
             | Self::ReportStorage { .. }
             | Self::Availability(_)
             | Self::ReportNetworks { .. }
+            | Self::Move(_)
             | Self::RaiseLevel { .. } => None,
         }
     }

@@ -44,6 +44,11 @@ pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image:
     }
     at_most("volumes", definition.volumes.len(), VOLUMES_PER_VM_MAX)?;
     at_most("replicas", definition.replicas.into(), REPLICAS_MAX)?;
+    if definition.ha && definition.on_host_shutdown == crate::OnHostShutdown::Suspend {
+        return invalid(
+            "a VM with --ha leaves a host that shuts down, so it cannot be suspended there: choose one".into(),
+        );
+    }
     labels(&definition.labels)?;
     description(&definition.description)
 }

@@ -135,6 +135,8 @@ impl VmDefinition {
             ha,
             priority,
             max_loss: _,
+            cpu,
+            on_host_shutdown,
         } = self;
         let disks = disks.iter().map(|DiskDefinition { size }| size);
         let CardDefinition { network: _, publish, isolate, allow, outbound, ip: _, gateway: _, mac: _ } = self.card();
@@ -180,6 +182,8 @@ impl VmDefinition {
             Property::new("ha", Now, [ha]),
             Property::new("priority", Now, [priority]),
             Property::new("max_loss", Now, [self.max_loss()]),
+            Property::new("cpu", NextStart, cpu),
+            Property::new("on_host_shutdown", NextStart, [on_host_shutdown]),
         ]
     }
 }

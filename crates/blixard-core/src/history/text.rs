@@ -85,6 +85,7 @@ impl fmt::Display for EventKind {
             Self::LoginsRotated => write!(f, "the secret for logins to guests was replaced"),
             Self::Storage(event) => event.fmt(f),
             Self::Availability(event) => event.fmt(f),
+            Self::Move(event) => event.fmt(f),
             Self::TargetAdded { name } => write!(f, "target {name} takes backups"),
             Self::TargetRemoved { name } => write!(f, "target {name} no longer takes backups"),
             Self::JobEnded { vm, task, failure: None, .. } => write!(f, "vm {vm}: the {task} is complete"),

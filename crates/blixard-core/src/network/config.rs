@@ -21,6 +21,9 @@ pub struct RouterConfig {
     pub node: u64,
     /// VMs and clients of this node.
     pub guests: Vec<RoutedGuest>,
+    /// Addresses of those guests that still run elsewhere. Their taps stay off until their move is committed.
+    #[serde(default)]
+    pub arriving: BTreeSet<Ipv4Addr>,
     /// Addresses of all VMs by their names, without the domain.
     pub names: BTreeMap<String, Ipv4Addr>,
     /// Published ports on which this node listens.
@@ -140,6 +143,11 @@ impl State {
                 routes.local.insert(address);
             } else if let Some(host) = member.node().and_then(|host| self.nodes.get(&host)) {
                 routes.hosts.insert(address, host.endpoint);
+            }
+
+            if self.moves.active.get(&member.vm.id).is_some_and(|it| it.is_live && it.to == me && !is_here) {
+                config.guests.push(self.routed_guest(member, &members));
+                config.arriving.insert(address);
             }
 
             // A guest that shuts down still serves its clients.

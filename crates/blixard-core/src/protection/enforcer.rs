@@ -47,6 +47,8 @@ pub struct Enforcer {
     guest: Guest,
     /// True when a guest that its hypervisor has paused on a full disk should repeat its write.
     has_retry: bool,
+    /// True while the guest must not be resumed, because another host may continue it.
+    is_held: bool,
 }
 
 impl Enforcer {
@@ -54,7 +56,22 @@ impl Enforcer {
     pub fn new(protection: Option<u64>) -> Self {
         let guest = if protection.is_some() { Guest::Paused } else { Guest::Running };
         let (number, is_enforced) = (protection.unwrap_or(0), protection.is_some());
-        Self { number, is_enforced, end_ms: 0, timer_ms: None, guest, has_retry: false }
+        Self { number, is_enforced, end_ms: 0, timer_ms: None, guest, has_retry: false, is_held: false }
+    }
+
+    /// Begins a run whose guest was started paused, and is held.
+    pub fn held(protection: Option<u64>) -> Self {
+        Self { guest: Guest::Paused, is_held: true, ..Self::new(protection) }
+    }
+
+    /// Resumes the guest no more. The hypervisor has paused it for a move.
+    pub fn hold(&mut self) {
+        self.is_held = true;
+    }
+
+    /// Lets a held guest continue, as far as the lease allows.
+    pub fn end_hold(&mut self) {
+        self.has_retry |= std::mem::take(&mut self.is_held);
     }
 
     /// Records the end of a permit that covers the guest.
@@ -102,9 +119,9 @@ impl Enforcer {
     pub fn steps(&mut self, now_ms: u64) -> Vec<GuardStep> {
         let (may_run, has_retry) = (!self.is_enforced || self.is_valid(now_ms), std::mem::take(&mut self.has_retry));
         let (guest, step) = match self.guest {
-            Guest::Paused if may_run => (Guest::Running, Some(GuardStep::Resume)),
+            Guest::Paused if may_run && !self.is_held => (Guest::Running, Some(GuardStep::Resume)),
             Guest::Running if !may_run => (Guest::Pausing, Some(GuardStep::Pause)),
-            Guest::Running => (Guest::Running, has_retry.then_some(GuardStep::Resume)),
+            Guest::Running => (Guest::Running, (has_retry && !self.is_held).then_some(GuardStep::Resume)),
             unchanged => (unchanged, None),
         };
         self.guest = guest;

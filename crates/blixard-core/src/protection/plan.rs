@@ -138,7 +138,9 @@ impl State {
         let change = |vm: &Vm| {
             let is_wanted = self.definition(vm).ha && self.lacks_for_failover(vm, voters).is_none();
             match (is_wanted, self.availability.protections.contains_key(&vm.id)) {
-                (true, false) if !vm.desired.deleting => Some(AvailabilityChange::Protect(vm.id)),
+                (true, false) if !vm.desired.deleting && !self.moves.active.contains_key(&vm.id) => {
+                    Some(AvailabilityChange::Protect(vm.id))
+                }
                 (false, true) => Some(AvailabilityChange::Unprotect(vm.id)),
                 _ => None,
             }

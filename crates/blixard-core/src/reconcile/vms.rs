@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks};
 use crate::limits::REASON_BYTES_MAX;
 use crate::{
-    Change, DiskId, ImageId, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmDefinition,
-    VmId, Volume,
+    Change, DiskId, ImageId, Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Phase, Placement, Power,
+    RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId, Volume,
 };
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
@@ -74,7 +74,9 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
             (Some((vm, at)), found) if !vm.desired.deleting => {
                 let found = found.filter(|found| !is_blank(found));
                 let earlier = found.filter(|found| !belongs(found, at));
-                let is_promoting = state.storage.promotions.contains_key(&DiskId::of_vm(id));
+                let migration = state.moves.active.get(&id);
+                let is_promoting = state.storage.promotions.contains_key(&DiskId::of_vm(id))
+                    || migration.is_some_and(Migration::is_committed);
                 if earlier.is_none() && !is_promoting {
                     // This comes before the report on the VM, so that a VM that is shown as running has its record.
                     disks::report(id, at, state, local, plan);
@@ -101,8 +103,18 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                     plan,
                 };
                 match (earlier, vm.desired.power) {
-                    _ if is_promoting => context.await_promotion(earlier),
+                    _ if is_promoting => context.await_promotion(earlier, migration.is_some_and(|it| it.is_live)),
                     (Some(earlier), _) => context.blocked_by(earlier),
+                    _ if migration.is_some_and(|it| it.stage != MoveStage::Copying) => {
+                        // A move that does not know of a new disk would leave it behind.
+                        let is_known = !local.disks.contains(&DiskId::of_vm(id)) || state.is_disk_made(id);
+                        context.leave(found, migration.filter(|it| it.stage == MoveStage::Stopping && is_known));
+                    }
+                    // The new node may have the guest already. Another one starts only if the move is cancelled.
+                    _ if let Some(migration) = migration.filter(|it| it.is_live && !has_guest(found)) => {
+                        let cancel = MoveStep::Cancel("its guest has ended".to_owned());
+                        context.plan.push(Action::Propose(Change::Move(MoveChange::Step(id, migration.id, cancel))));
+                    }
                     (None, Power::On) => context.on(found),
                     (None, Power::Off) => context.off(found),
                 }
@@ -135,6 +147,10 @@ fn belongs(found: &LocalVm, at: Placement) -> bool {
 /// Returns true for the folder of a launch that was interrupted before its first record. It has no disk.
 fn is_blank(found: &LocalVm) -> bool {
     found.epoch == 0 && matches!(found.state, LocalVmState::LaunchFailed { .. })
+}
+
+fn has_guest(found: Option<&LocalVm>) -> bool {
+    found.is_some_and(|found| matches!(found.state, LocalVmState::Running { .. } | LocalVmState::Busy { .. }))
 }
 
 /// A vm that belongs here, with the facts needed to decide about it.
@@ -221,9 +237,24 @@ impl VmContext<'_> {
     }
 
     /// Waits until this host's replica has become the VM's disk. That sets the files of an earlier placement aside.
-    fn await_promotion(&mut self, earlier: Option<&LocalVm>) {
+    fn await_promotion(&mut self, earlier: Option<&LocalVm>, has_guest: bool) {
         earlier.into_iter().for_each(|earlier| disks::keep(self.vm.id, earlier, self.plan));
-        self.report(self.vm.desired.run, 0, Phase::Preparing, None);
+        if !has_guest {
+            self.report(self.vm.desired.run, 0, Phase::Preparing, None);
+        }
+    }
+
+    /// Shuts the guest down for a cold move, and starts no other. `waiting` is the move if it has to learn of the end.
+    fn leave(&mut self, found: Option<&LocalVm>, waiting: Option<&Migration>) {
+        let step = match found.map(|found| (found, &found.state)) {
+            Some((found, LocalVmState::Busy { what })) => return self.report_busy(found, *what),
+            Some((found, LocalVmState::Running { stopping, since })) => return self.stop(found, *stopping, *since),
+            Some((_, LocalVmState::Damaged { .. })) => MoveStep::Cancel("its folder is damaged".to_owned()),
+            _ => MoveStep::Stopped,
+        };
+        if let Some(migration) = waiting {
+            self.plan.push(Action::Propose(Change::Move(MoveChange::Step(self.vm.id, migration.id, step))));
+        }
     }
 
     /// Ends the guest of an earlier placement, and reports its files, which only a person can judge.

@@ -376,7 +376,7 @@ fn each_change_requires_its_role() {
     let operator = [
         &operator[..],
         &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt", "AddJob", "DefineVmFrom"],
-        &["DefineVolume", "DeleteVolume", "FailOver", "ConnectClient"],
+        &["DefineVolume", "DeleteVolume", "FailOver", "ConnectClient", "Move"],
     ]
     .concat();
     let nodes_only = [
@@ -391,11 +391,12 @@ fn each_change_requires_its_role() {
     for _ in 0..2_000 {
         let change = generator::change().new_tree(&mut runner).unwrap().current();
         let word = format!("{change:?}").split(|c: char| !c.is_alphanumeric()).next().unwrap().to_owned();
-        for (role, may) in [
-            (ClientRole::Viewer, false),
-            (ClientRole::Operator, operator.contains(&word.as_str())),
-            (ClientRole::Admin, !nodes_only.contains(&word.as_str())),
-        ] {
+        let least = match &change {
+            Change::Move(change) => crate::moves::least_role(change),
+            _ if operator.contains(&word.as_str()) => Some(ClientRole::Operator),
+            _ => (!nodes_only.contains(&word.as_str())).then_some(ClientRole::Admin),
+        };
+        for (role, may) in ClientRole::ALL.map(|role| (role, least.is_some_and(|least| role >= least))) {
             let mut state = State { level: blixard_core::FeatureLevel::LATEST, ..cluster(2) };
             let client = Client { key: endpoint(60), name: "bob".into(), added_at: UnixMs(0), role };
             state.apply(&by_user(5_000, Change::GrantClient(client))).unwrap();

@@ -173,6 +173,7 @@ proptest! {
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
                 | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
                 | Change::ReportNetworks { .. } => false,
+                Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),

@@ -183,6 +183,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         Change::DeleteLan("lan".parse().unwrap()),
         crate::network::offer(member, &["private", "lan"]),
         Change::ConnectClient { node: member, session: 7 },
+        crate::moves::begin(id, 1, 2, true),
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -254,6 +255,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::DeleteLan(_) => "delete_lan",
         Change::ReportNetworks { .. } => "report_networks",
         Change::ConnectClient { .. } => "connect_client",
+        Change::Move(_) => "move",
     }
 }
 

@@ -21,6 +21,7 @@ mod history;
 mod level;
 mod logins;
 mod membership;
+mod moves;
 mod network;
 mod notifications;
 mod phase;

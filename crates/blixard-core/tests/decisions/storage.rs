@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Change, Command, Consistency, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes, NodeId, Observed,
-    Outcome, Phase, Point, PointId, Promotion, Replica, State, StorageReport, Topic, UnixMs, VmDefinition, VmId,
-    VolumeDefinition, VolumeName,
+    Change, Command, Consistency, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes, Migration, MoveChange,
+    MoveStage, MoveStep, NodeId, Observed, Outcome, Phase, Point, PointId, Promotion, Replica, State, StorageReport,
+    Topic, UnixMs, VmDefinition, VmId, VolumeDefinition, VolumeName,
 };
 use proptest::prelude::*;
 
@@ -38,14 +38,15 @@ pub(crate) struct World {
     /// Content that each disk must have on its node.
     expected: BTreeMap<DiskId, u32>,
     counter: u32,
+    rounds: u64,
 }
 
 impl World {
-    fn new(nodes: u8) -> Self {
+    pub(crate) fn new(nodes: u8) -> Self {
         let mut state = cluster(nodes);
         raise_to(&mut state, FeatureLevel::THIRD);
         let (disks, replicas, away, expected) = Default::default();
-        Self { state, disks, replicas, away, expected, counter: 0 }
+        Self { state, disks, replicas, away, expected, counter: 0, rounds: 0 }
     }
 
     pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
@@ -81,7 +82,7 @@ impl World {
         Promotion::new(PointId(u64::from(self.unique()).to_be_bytes()), node)
     }
 
-    fn present(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn present(&self) -> BTreeSet<NodeId> {
         self.state.nodes.keys().copied().filter(|node| !self.away.contains(node)).collect()
     }
 
@@ -103,12 +104,20 @@ impl World {
         let from = group.as_ref().and_then(|group| group.node);
         let answer = self.ask(Change::FailOver(Failover::new(id, from, to, UnixMs(1))))?;
         for disk in group.unwrap().disks {
-            self.expected.insert(disk.id, self.replicas[&(to.node, disk.id)]);
+            // The old node of a move turns its disks into the replica first.
+            let is_left =
+                self.state.moves.departures.values().any(|it| it.at.node == to.node && it.disks.contains(&disk.id));
+            self.expected.insert(
+                disk.id,
+                if is_left { self.disks.get(&(to.node, disk.id)) } else { None }
+                    .unwrap_or_else(|| &self.replicas[&(to.node, disk.id)])
+                    .to_owned(),
+            );
         }
         Ok(answer)
     }
 
-    fn lead(&mut self) {
+    pub(crate) fn lead(&mut self) {
         let (present, leader) = (self.present(), self.state.nodes.keys().next().unwrap().0);
         let placements =
             self.state.schedule(&present).into_iter().map(|(id, node, epoch)| Change::PlaceVm { id, node, epoch });
@@ -116,6 +125,12 @@ impl World {
         for change in
             placements.chain(replicas.map(|(group, nodes)| Change::SetReplicas { group, nodes })).collect::<Vec<_>>()
         {
+            let _ = self.apply(&by_node(leader, change));
+        }
+        // The ids of moves depend on the time.
+        self.rounds += 1;
+        let now = UnixMs(self.rounds);
+        for change in self.state.plan_drains(&present, now) {
             let _ = self.apply(&by_node(leader, change));
         }
     }
@@ -127,6 +142,9 @@ impl World {
             if vm.desired.deleting {
                 self.disks.remove(&(node, own));
                 self.apply(&by_node(node.0, Change::ForgetVm { id, node, epoch })).unwrap();
+                continue;
+            }
+            if self.state.moves.active.get(&id).is_some_and(|it| it.stage == MoveStage::Stopped) {
                 continue;
             }
             // The third VM is never started.
@@ -184,6 +202,12 @@ impl World {
                 }
                 StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash)))
             }
+            DiskDuty::Vacate(id) => {
+                for disk in self.state.moves.departures[&id].disks.clone() {
+                    self.replicas.extend(self.disks.remove_entry(&(node, disk)));
+                }
+                return self.apply(&by_node(node.0, Change::Move(MoveChange::Vacated(id)))).map(drop).unwrap();
+            }
             DiskDuty::Collect(id) => StorageReport::Collected(id),
             DiskDuty::Replicate(id) => return self.replicate(node, id),
             _ => return,
@@ -200,15 +224,47 @@ impl World {
             self.replicas.insert((node, *disk), self.disks[&(source, *disk)]);
         }
         assert!(self.report(node, StorageReport::Copied { disks, is_whole: true }));
-        if group.destination == Some(node) {
+        if group.destination == Some(node) && group.vm().is_none() {
             let (releases, promotion) = (self.state.storage.volumes[&id].releases, self.promotion(node).id);
             assert!(self.report(node, StorageReport::VolumeArrived { volume: id, releases, promotion }));
         }
     }
 
-    fn work(&mut self, node: NodeId, duties_max: usize) {
+    /// Takes the next step of a move, if that is this node's.
+    fn take_step(&mut self, node: NodeId, vm: VmId, migration: Migration) {
+        let (own, is_new) = (DiskId::of_vm(vm), migration.to == node);
+        let step = match migration.stage {
+            MoveStage::Stopping if migration.from.node == node => MoveStep::Stopped,
+            MoveStage::Committed if is_new => {
+                self.carry_out(node, DiskDuty::Promote(own));
+                MoveStep::Arrived(None)
+            }
+            _ if !is_new || self.away.contains(&migration.from.node) || migration.stage == MoveStage::Stopping => {
+                return;
+            }
+            MoveStage::Copying if !migration.is_live => MoveStep::ShutDown,
+            _ => {
+                self.replicate(node, own);
+                let disks =
+                    Vec::from_iter(self.state.disk_group(own).into_iter().flat_map(|it| it.disks).map(|it| it.id));
+                MoveStep::Commit { point: disks.first().map(|_| (migration.id, UnixMs(3))), disks }
+            }
+        };
+        let _ = self.apply(&by_node(node.0, Change::Move(MoveChange::Step(vm, migration.id, step))));
+    }
+
+    pub(crate) fn begin_move(&mut self, vm: u8, to: u64, is_live: bool) -> Outcome {
+        let Some(at) = self.state.vms.get(&vm_id(vm)).and_then(|it| it.placement) else {
+            return self.ask(Change::StartVm(vm_id(vm)));
+        };
+        let migration = Migration::new(self.promotion(NodeId(to)).id, at, NodeId(to), is_live);
+        self.ask(Change::Move(MoveChange::Begin(vm_id(vm), migration)))
+    }
+
+    pub(crate) fn work(&mut self, node: NodeId, duties_max: usize) {
         if self.present().contains(&node) {
             self.run_guests(node);
+            self.state.moves.active.clone().into_iter().for_each(|(vm, migration)| self.take_step(node, vm, migration));
             for duty in self.state.disk_duties(node).into_iter().take(duties_max) {
                 if self.state.disk_duties(node).contains(&duty) {
                     self.carry_out(node, duty);
@@ -224,7 +280,7 @@ impl World {
         }
     }
 
-    fn replicas_of(&self, id: DiskId) -> Vec<(u64, Replica)> {
+    pub(crate) fn replicas_of(&self, id: DiskId) -> Vec<(u64, Replica)> {
         self.state.replicas_of(&self.state.disk_group(id).unwrap()).into_iter().map(|(node, it)| (node.0, it)).collect()
     }
 
@@ -336,7 +392,7 @@ proptest! {
 
     /// `run_guests` compares each disk with what was written last, and a duty fails if its file is missing.
     #[test]
-    fn no_order_of_requests_and_duties_loses_or_leaves_a_disk(steps in prop::collection::vec((0..24_u8, 1..4_u8, 1..5_u8), 150)) {
+    fn no_order_of_requests_and_duties_loses_or_leaves_a_disk(steps in prop::collection::vec((0..34_u8, 1..4_u8, 1..5_u8), 200)) {
         let mut world = World::with_replica();
         for (kind, a, b) in steps {
             let node = NodeId(b.into());
@@ -353,12 +409,18 @@ proptest! {
                 10 if a == 1 && b > 1 => drop(world.ask(Change::RemoveNode { node, force: true })),
                 11 => world.away = (a == 1).then_some(node).into_iter().collect(),
                 12..16 => world.lead(),
+                16 => drop(world.edit(a, |vm| vm.placement.node = None)),
+                17 | 18 => drop(world.begin_move(a, node.0, false)),
+                19 if a == 1 => drop(world.ask(Change::Move(MoveChange::Drain(node, true)))),
+                19 => drop(world.ask(Change::Move(MoveChange::Uncordon(node)))),
                 _ => world.work(node, a.into()),
             }
         }
 
         world.away.clear();
+        (1..5).for_each(|node| drop(world.ask(Change::Move(MoveChange::Uncordon(NodeId(node))))));
         world.settle();
+        prop_assert!(world.state.moves.active.is_empty() && world.state.moves.departures.is_empty(), "{:?}", (&world.state.moves, &world.state.storage));
         prop_assert_eq!(&world.state.storage.promotions, &Default::default());
         let vms: Vec<VmId> = world.state.vms.keys().copied().collect();
         vms.into_iter().try_for_each(|vm| world.ask(Change::DeleteVm(vm)).map(drop)).unwrap();

@@ -4,6 +4,7 @@
 //! example, while the folder that it replaces was only moved away. A guard therefore also binds an abstract socket with
 //! the vm's id in the name. The kernel frees the name when the guard ends for any reason.
 
+use std::cell::OnceCell;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
@@ -24,13 +25,21 @@ const DROPPED_MAX: usize = 100;
 
 /// Right to run a vm on this host, as long as this value lives. Without a socket, only the lock in the vm's folder
 /// excludes other guards.
-pub(super) struct Claim(Option<UnixListener>);
+pub(super) struct Claim {
+    name: String,
+    listener: OnceCell<UnixListener>,
+}
 
 impl Claim {
+    /// Returns a claim that is taken later. The guest may come from another node of this host.
+    pub(super) fn when_free(vm: &str) -> Claim {
+        Claim { name: format!("blixard-vm-{vm}"), listener: OnceCell::new() }
+    }
+
     /// Takes the claim. Fails when another guard of this user or of root still holds it after the time limit.
     pub(super) fn take(vm: &str, timeout: Duration) -> Result<Claim, String> {
         let context = |error: io::Error| format!("claim the vm on this host: {error}");
-        let name = format!("blixard-vm-{vm}");
+        let name = Self::when_free(vm).name;
         let address = SocketAddr::from_abstract_name(&name).map_err(context)?;
         let deadline = Instant::now() + timeout;
         let bound = loop {
@@ -53,12 +62,19 @@ impl Claim {
             ));
         }
         // Every user of the host can bind the name, and must not be able to keep the vm from starting.
-        Ok(Claim(bound.ok()))
+        Ok(Claim { name, listener: bound.map(OnceCell::from).unwrap_or_default() })
     }
 
-    /// Drops the connections of guards that asked for the holder, before they fill the queue.
-    pub(super) fn drop_connections(&self) {
-        let Some(listener) = &self.0 else { return };
+    /// Binds the name if it has become free. Drops the connections of guards that asked for the holder, before they fill
+    /// the queue.
+    pub(super) fn maintain(&self) {
+        if self.listener.get().is_none()
+            && let Ok(listener) = SocketAddr::from_abstract_name(&self.name).and_then(|it| UnixListener::bind_addr(&it))
+            && listener.set_nonblocking(true).is_ok()
+        {
+            self.listener.get_or_init(|| listener);
+        }
+        let Some(listener) = self.listener.get() else { return };
         (0..DROPPED_MAX).all(|_| listener.accept().is_ok());
     }
 }
@@ -84,7 +100,7 @@ mod tests {
         let first = Claim::take(&vm, Duration::ZERO).unwrap();
         let refused = Claim::take(&vm, Duration::ZERO).err().unwrap();
         assert!(refused.contains(&format!("`kill {own}`")), "{refused}");
-        first.drop_connections();
+        first.maintain();
         std::thread::scope(|scope| {
             let next = scope.spawn(|| Claim::take(&vm, Duration::from_secs(60)).map(drop));
             drop(first);

@@ -38,6 +38,16 @@ pub(crate) fn order_release(folder: &Folder, number: u64) -> io::Result<()> {
     send(folder, Order::Release { number })
 }
 
+/// Orders a guard to resume its guest no more, or to end that.
+pub(crate) fn order_hold(folder: &Folder, is_held: bool) -> io::Result<()> {
+    send(folder, Order::Hold { is_held })
+}
+
+/// Orders a guard to save its guest and to end. Returns when the guard has begun.
+pub(crate) fn order_suspend(folder: &Folder) -> io::Result<()> {
+    send(folder, Order::Suspend)
+}
+
 fn send(folder: &Folder, order: Order) -> io::Result<()> {
     let mut stream = folder.connect(CONTROL_SOCKET)?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;

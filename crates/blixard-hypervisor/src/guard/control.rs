@@ -22,6 +22,8 @@ pub(super) enum Order {
     Settle,
     Enforce { epoch: u64, terms: LeaseTerms },
     Release { number: u64 },
+    Hold { is_held: bool },
+    Suspend,
 }
 
 /// Answer of a guard to an order.

@@ -21,6 +21,9 @@ const LINE_BYTES_MAX: usize = 160;
 /// resumes on a full disk is paused again.
 const CONFIRM_TIME: Duration = Duration::from_secs(2);
 
+/// Time after which the pause for a move is reported.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(15);
+
 /// Health of one run of a guest.
 #[derive(Debug, Default)]
 pub(super) struct Health {
@@ -30,6 +33,8 @@ pub(super) struct Health {
     pause: Option<Pause>,
     /// Time since which the guard keeps the guest paused, because its node has no lease.
     awaits_lease_since: Option<Instant>,
+    /// Time from which a pause for a move counts as a halt.
+    awaits_move_from: Option<Instant>,
     /// True once the guest has reported a panic through its panic device.
     has_reported_panic: bool,
     /// True once the hypervisor has stopped the guest for an error of its own.
@@ -105,9 +110,14 @@ impl Health {
         self.awaits_lease_since.get_or_insert(now);
     }
 
+    /// Records that a migration has paused the guest.
+    pub(super) fn awaits_move(&mut self, now: Instant) {
+        self.awaits_move_from.get_or_insert(now + MOVE_TIME_MAX);
+    }
+
     /// Records that the hypervisor lets the guest continue.
     pub(super) fn resumed(&mut self, now: Instant) {
-        self.awaits_lease_since = None;
+        (self.awaits_lease_since, self.awaits_move_from) = (None, None);
         if let Some(pause) = &mut self.pause {
             pause.resumed_at = Some(now);
         }
@@ -118,6 +128,10 @@ impl Health {
         let has_lasted = |since: Option<Instant>| since.is_some_and(|since| now >= since + CONFIRM_TIME);
         if has_lasted(self.awaits_lease_since) {
             let reason = "the guest is paused because its node has no lease; it continues when a majority grants one";
+            return Some(Halt { reason: reason.to_owned(), is_temporary: true });
+        }
+        if has_lasted(self.awaits_move_from) {
+            let reason = "the guest is paused for a move; it continues when a majority has decided where";
             return Some(Halt { reason: reason.to_owned(), is_temporary: true });
         }
         if let Some(Pause { status, .. }) = self.pause.as_ref().filter(|pause| !has_lasted(pause.resumed_at)) {
@@ -137,6 +151,7 @@ impl Health {
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
         let changes = [
             self.awaits_lease_since,
+            self.awaits_move_from,
             self.pause.as_ref().and_then(|pause| pause.resumed_at),
             self.panic.as_ref().and_then(|panic| panic.halted_at),
         ];

@@ -30,12 +30,15 @@ pub(super) struct Run {
     pub(super) epoch: u64,
     /// Present for a guest that starts paused.
     pub(super) terms: Option<LeaseTerms>,
+    /// True for a guest that does not boot, and waits for the end of its hold.
+    pub(super) is_held: bool,
     pub(super) monitor: PauseMonitor,
 }
 
 enum Message {
     Enforce(LeaseTerms, mpsc::SyncSender<bool>),
     Release(u64),
+    Hold(bool, mpsc::SyncSender<bool>),
     RetryWrite,
 }
 
@@ -60,8 +63,8 @@ impl LeaseThread {
         std::thread::Builder::new().name("lease".into()).spawn(move || {
             // The main thread waits for this result.
             let _ = spawned.send(spawn());
-            let (enforcer, file) =
-                (Enforcer::new(run.terms.as_ref().map(|it| it.number)), run.terms.clone().map(|it| it.file));
+            let (number, file) = run.terms.clone().map(|terms| (terms.number, terms.file)).unzip();
+            let enforcer = if run.is_held { Enforcer::held(number) } else { Enforcer::new(number) };
             Control { run, enforcer, file, timer: None }.run(&woken, &received);
         })?;
         Ok((Self { messages, wake, has_enforced }, child.recv().map_err(io::Error::other)??))
@@ -83,6 +86,13 @@ impl LeaseThread {
 
     pub(super) fn release(&self, number: u64) {
         self.send(Message::Release(number));
+    }
+
+    /// Begins or ends a hold. Returns true once the thread has taken note.
+    pub(super) fn hold(&self, is_held: bool) -> bool {
+        let (answer, answered) = mpsc::sync_channel(1);
+        self.send(Message::Hold(is_held, answer));
+        answered.recv_timeout(ANSWER_TIMEOUT).unwrap_or(false)
     }
 
     pub(super) fn retry_write(&self) {
@@ -145,6 +155,15 @@ impl Control {
                 self.file = Some(file);
                 self.read_permit();
                 return Some((answer, self.enforcer.enforce(number, boot_time_ms())));
+            }
+            Message::Hold(true, answer) => {
+                self.enforcer.hold();
+                self.run.monitor.withdraw_resume();
+                return Some((answer, true));
+            }
+            Message::Hold(false, answer) => {
+                self.enforcer.end_hold();
+                return Some((answer, true));
             }
             Message::Release(number) => self.enforcer.release(number),
             Message::RetryWrite => self.enforcer.retry_write(),

@@ -21,6 +21,7 @@ mod control;
 mod files;
 mod health;
 mod lease;
+mod migration;
 mod orders;
 mod rights;
 mod spawn;
@@ -38,10 +39,12 @@ use nix::fcntl::Flock;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use client::{order_enforce, order_kill, order_release, order_settle, order_stop};
+pub(crate) use client::{
+    order_enforce, order_hold, order_kill, order_release, order_settle, order_stop, order_suspend,
+};
 
 use crate::exit::ExitRecord;
-use crate::folder::{Folder, Plan, now_ms};
+use crate::folder::{Folder, Origin, Plan, now_ms};
 use crate::host::kvm;
 use crate::observed::ExitReason;
 use crate::process::Rights;
@@ -52,13 +55,18 @@ use claim::{Claim, LAST_GUARD_TIMEOUT};
 pub(crate) const LAUNCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Additional time for a hypervisor that reads its image from a server. It reads parts of the image before it answers,
 /// and these may first have to be fetched from another host.
-pub(crate) const LAZY_LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
+const LAZY_LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Slowest rate at which a hypervisor reads a suspended guest. It may not answer meanwhile.
+const LOAD_MIB_PER_S_MIN: u64 = 10;
 /// Limit of open files, for the sockets of published ports and their connections, for disks, and a reserve.
 const OPEN_FILES_MAX: u64 = 4096;
 
 /// Returns the time limit for the first answer of a hypervisor.
-pub(crate) fn launch_timeout(is_lazy: bool) -> Duration {
-    if is_lazy { LAUNCH_TIMEOUT.saturating_add(LAZY_LAUNCH_TIMEOUT) } else { LAUNCH_TIMEOUT }
+pub(crate) fn launch_timeout(plan: &Plan) -> Duration {
+    let load_s = if let Origin::File(mib) = plan.origin { mib / LOAD_MIB_PER_S_MIN } else { 0 };
+    LAUNCH_TIMEOUT
+        + Duration::from_secs(load_s)
+        + if plan.settling.is_some() { LAZY_LAUNCH_TIMEOUT } else { Duration::ZERO }
 }
 
 /// Report of a guard to its launcher: the only line on its standard output.
@@ -107,8 +115,12 @@ fn guard(dir: &Path) -> Result<(), String> {
     let folder = Folder::new(PathBuf::from("."));
     let lock = folder.lock().map_err(context("lock the folder of the vm"))?;
     let lock: Flock<File> = lock.ok_or("another guard already runs this vm")?;
-    let claim = Claim::take(&dir.file_name().unwrap_or_default().to_string_lossy(), LAST_GUARD_TIMEOUT)?;
     let plan = folder.plan().map_err(|error| error.to_string())?.ok_or("there is no plan.json")?;
+    let vm = dir.file_name().unwrap_or_default().to_string_lossy();
+    let claim = match plan.origin {
+        Origin::Host(_) => Claim::when_free(&vm),
+        _ => Claim::take(&vm, LAST_GUARD_TIMEOUT)?,
+    };
     let (reason, failure) = match isolate(&plan) {
         Ok(isolation) => supervise::supervise(&folder, &plan, isolation, &claim),
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),

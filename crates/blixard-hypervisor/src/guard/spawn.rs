@@ -26,7 +26,13 @@ pub(super) fn hypervisor(
     for port in &plan.bridge_ports {
         files.push(files::bridged_tap(port)?);
     }
-    let run = Run { vm, epoch: plan.epoch, terms: plan.lease.clone(), monitor: pause_monitor };
+    let run = Run {
+        vm,
+        epoch: plan.epoch,
+        terms: plan.lease.clone(),
+        is_held: plan.origin != crate::folder::Origin::Boot,
+        monitor: pause_monitor,
+    };
 
     let (program, argv, rights) = (plan.program.clone(), plan.argv.clone(), isolation.rights.clone());
     let spawn = move || process::spawn_hypervisor(&program, &argv, monitor.into(), serial.into(), files, &rights);

@@ -1,5 +1,7 @@
 //! Main loop of the guard: starts the hypervisor, handles events, and determines the exit reason.
 
+mod obey;
+
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -13,13 +15,14 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::claim::Claim;
 use super::console::Console;
-use super::control::{Control, GuardResponse, Order};
+use super::control::Control;
 use super::health::Health;
 use super::lease::LeaseThread;
+use super::migration::{Migration, Parts};
 use super::orders::{Orders, Step};
 use super::thaw::Thaw;
 use super::{Isolation, Report, launch_timeout, send_report, spawn};
-use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Plan, now_ms};
+use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Origin, Plan, now_ms};
 use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::log::LogWriter;
 use crate::observed::{ExitReason, Halt};
@@ -29,9 +32,6 @@ use crate::qmp::{Event, Monitor, ShutdownCause};
 const SERIAL_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum of the hypervisor's standard error that is kept: the last part, for an exit reason that users read.
 const STDERR_BYTES_MAX: usize = 2048;
-/// Timeout for guests when the host shuts down. It is shorter than the 90 s after which systemd kills all processes by
-/// default. Other init systems and settings leave less time.
-const HOST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of reads from each channel after the hypervisor has ended. A full socket or pipe needs a quarter of
 /// this. More data could only come from another process that holds the other end, and might never stop.
 const LAST_READS_MAX: usize = 1024;
@@ -68,6 +68,9 @@ struct Supervisor<'a> {
     orders: Orders,
     health: Health,
     thaw: Thaw,
+    migration: Migration,
+    suspends_with_host: bool,
+    is_host_ending: bool,
     lease: LeaseThread,
     has_pause_monitor: bool,
     /// Content of the record of a halt.
@@ -165,11 +168,12 @@ impl<'a> Supervisor<'a> {
             run: plan.run,
             guard: ProcessIdentity::of(std::process::id()).map_err(context("read /proc/PID/stat"))?,
             hypervisor: identity,
-            since_ms: now_ms(),
+            since_ms: if let Origin::Host(Some(since_ms)) = plan.origin { since_ms } else { now_ms() },
             ready: false,
             stopping: false,
             lazy: plan.settling.is_some(),
             unsettled: None,
+            unsuspended: None,
             accelerator: plan.accelerator,
             shared_user: isolation.shared_user,
             unlimited: isolation.group.as_ref().err().cloned(),
@@ -190,14 +194,17 @@ impl<'a> Supervisor<'a> {
             orders: Orders::default(),
             health: Health::default(),
             thaw: Thaw::default(),
+            migration: Migration::new(plan.epoch, plan.origin),
+            suspends_with_host: plan.suspends_with_host,
+            is_host_ending: false,
             lease,
             has_pause_monitor: plan.has_pause_monitor,
             recorded_halt: None,
-            launch_timeout: launch_timeout(plan.settling.is_some()),
+            launch_timeout: launch_timeout(plan),
             shutdown: None,
             signals,
             has_ended: false,
-            launch_deadline: Instant::now() + launch_timeout(plan.settling.is_some()),
+            launch_deadline: Instant::now() + launch_timeout(plan),
             next_folder_check: Instant::now() + FOLDER_CHECK_INTERVAL,
         })
     }
@@ -212,6 +219,7 @@ impl<'a> Supervisor<'a> {
         self.drain_output();
         let stderr_text = String::from_utf8_lossy(&self.error_output).trim().to_owned();
         match status {
+            _ if self.migration.is_saved => ExitReason::Stopped,
             Ok(status) if self.record.ready => self.orders.exit_reason(status, self.shutdown, stderr_text),
             _ if !stderr_text.is_empty() => ExitReason::LaunchFailed { detail: stderr_text },
             Ok(status) => ExitReason::LaunchFailed { detail: format!("the hypervisor did not start ({status})") },
@@ -275,7 +283,7 @@ impl<'a> Supervisor<'a> {
             Source::HypervisorEnded => self.has_ended = true,
             Source::Signal => {
                 while let Ok(Some(_)) = self.signals.read_signal() {
-                    apply_stop(&mut self.orders, &mut self.record, self.folder, HOST_SHUTDOWN_TIMEOUT);
+                    self.end_with_host();
                 }
             }
             Source::Monitor => {
@@ -294,41 +302,24 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    fn read_orders(&mut self, index: usize) {
-        let Supervisor { control, orders, record, folder, monitor, lease, has_pause_monitor, .. } = self;
-        control.serve(index, |order| {
-            match order {
-                Order::Stop { timeout_ms } => apply_stop(orders, record, folder, Duration::from_millis(timeout_ms)),
-                Order::Kill => orders.kill(),
-                Order::Enforce { .. } if !*has_pause_monitor => {
-                    return GuardResponse::Refused("an earlier release has started the guest".to_owned());
-                }
-                Order::Enforce { epoch, terms } => {
-                    if epoch != record.epoch || !lease.enforce(terms) {
-                        return GuardResponse::Refused("no lease covers the guest".to_owned());
-                    }
-                }
-                Order::Release { number } => lease.release(number),
-                Order::Settle => {
-                    // Cleared before the answer, so that the driver then reads the result of this attempt only.
-                    if record.unsettled.take().is_some() || !record.lazy {
-                        let _ = folder.write_guard(record);
-                    }
-                    if let Err(detail) = monitor.settle() {
-                        return GuardResponse::Refused(detail);
-                    }
-                }
-            }
-            GuardResponse::Accepted
-        });
-    }
-
     /// Handles some of the hypervisor's monitor output. Returns false when there was none.
     fn read_monitor(&mut self) -> bool {
         self.monitor.flush();
         let Some(events) = self.monitor.receive() else { return false };
         for event in events {
+            let parts = Parts { folder: self.folder, monitor: &mut self.monitor, lease: &self.lease };
             match event {
+                Event::Migration(status) => {
+                    let failure = self.migration.changed(&status, parts);
+                    self.record_unsuspended(failure);
+                }
+                Event::NotSaved(reason) => {
+                    let failure = self.migration.give_up(reason, parts);
+                    self.record_unsuspended(failure);
+                }
+                Event::Stopped(status) if self.migration.explains(&status, parts) => {
+                    self.health.awaits_move(Instant::now())
+                }
                 Event::Ready => self.record_ready(),
                 Event::Shutdown(cause) => self.shutdown = Some(cause),
                 Event::Paused => {
@@ -406,23 +397,30 @@ impl<'a> Supervisor<'a> {
 
     fn next_deadline(&self) -> Option<Instant> {
         let launch = (!self.record.ready).then_some(self.launch_deadline);
-        [launch, self.orders.next(), self.health.next(Instant::now()), Some(self.next_folder_check)]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            launch,
+            self.orders.next(),
+            self.migration.next(),
+            self.health.next(Instant::now()),
+            Some(self.next_folder_check),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn run_due_steps(&mut self) {
         let now = Instant::now();
         if now >= self.next_folder_check {
             self.next_folder_check = now + FOLDER_CHECK_INTERVAL;
-            self.claim.drop_connections();
+            self.claim.maintain();
             self.thaw.check(self.folder);
             if self.folder.is_deleted() {
                 // The vm's disk is deleted, and no node manages the guest any more.
                 self.orders.kill();
             }
         }
+        self.migration.run_due_steps(now, &mut self.monitor);
         while let Some(step) = self.orders.due(now) {
             match step {
                 Step::PressPowerButton => self.monitor.press_power_button(),
@@ -451,14 +449,6 @@ impl<'a> Supervisor<'a> {
         while self.console.has_unsent() && Instant::now() < deadline {
             self.poll_events(Some(deadline));
         }
-    }
-}
-
-fn apply_stop(orders: &mut Orders, record: &mut GuardRecord, folder: &Folder, timeout: Duration) {
-    if orders.stop(Instant::now(), timeout) {
-        record.stopping = true;
-        // The record is only displayed; the order is valid without it.
-        let _ = folder.write_guard(record);
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::drives::{Drives, disk_node};
 use super::machine::{Device, Machine};
 use crate::devices::TAP_FD;
-use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, SEED_FILE, VARIABLES_FILE};
+use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, MEMORY_FILE, Origin, SEED_FILE, VARIABLES_FILE};
 use crate::launch::Launch;
 use crate::observed::Accelerator;
 use crate::qmp::Settling;
@@ -31,6 +31,7 @@ pub(super) struct Backends<'a> {
     pub(super) volumes: &'a Path,
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
+    pub(super) origin: Origin,
 }
 
 /// Command line of QEMU, with the files that it inherits.
@@ -51,6 +52,7 @@ pub(super) fn command_line(machine: &Machine, backends: Backends<'_>) -> Command
     builder.firmware();
     machine.devices.iter().for_each(|device| builder.device(device));
     builder.plugged_hardware();
+    builder.incoming();
     builder.process();
 
     let Builder { argv, drives: Drives { files, settling }, .. } = builder;
@@ -203,6 +205,17 @@ impl Builder<'_> {
         }
     }
 
+    fn incoming(&mut self) {
+        match self.backends.origin {
+            Origin::Boot => {}
+            Origin::Host(_) => self.option("incoming", "defer"),
+            Origin::File(_) => {
+                let fd = self.drives.inherit(Path::new(MEMORY_FILE), FileAccess::Stream);
+                self.option("incoming", format!("fd:{fd}"));
+            }
+        }
+    }
+
     /// Adds the options of the process: its sandbox and its descriptors. All files must have been added.
     fn process(&mut self) {
         self.option("sandbox", SANDBOX);
@@ -226,7 +239,8 @@ impl Builder<'_> {
         self.option("chardev", format!("socket,id=monitor2,fd={fd}"));
         self.option("mon", "chardev=monitor2,mode=control");
 
-        self.argv.extend(self.backends.launch.lease.iter().map(|_| "-S".to_owned()));
+        let is_paused = self.backends.launch.lease.is_some() || self.backends.origin != Origin::Boot;
+        self.argv.extend(is_paused.then(|| "-S".to_owned()));
         self.argv.extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
     }
 }
@@ -257,7 +271,7 @@ mod tests {
         let firmware = launch.uefi.then_some(Path::new("/firmware.fd"));
         let line = command_line(
             &Machine::new(launch, host),
-            Backends { launch, firmware, volumes: Path::new("/volumes"), has_open_timeout },
+            Backends { launch, firmware, volumes: Path::new("/volumes"), has_open_timeout, origin: Origin::Boot },
         );
 
         let words = line.argv.iter().map(|word| format!("{}{word}", if word.starts_with('-') { '\n' } else { ' ' }));

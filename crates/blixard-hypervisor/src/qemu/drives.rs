@@ -38,7 +38,7 @@ pub(super) struct Drives {
 }
 
 impl Drives {
-    fn inherit(&mut self, path: &Path, handing: FileAccess) -> usize {
+    pub(super) fn inherit(&mut self, path: &Path, handing: FileAccess) -> usize {
         self.files.push(InheritedFile { path: path.to_owned(), handing });
         FIRST_FILE_FD as usize + self.files.len() - 1
     }

@@ -56,24 +56,30 @@ impl Features {
             return Ok(known);
         }
 
-        let mut command: Vec<OsString> = vec![path.into()];
-        command.extend(
-            ["-machine", "none", "-nodefaults", "-no-user-config", "-display", "none", "-qmp", "stdio"].map(Into::into),
-        );
-        let requests = [
-            Request::new(&QmpCapabilities {}),
-            Request::named(&QueryMachines {}),
-            Request::named(&QueryQmpSchema {}),
-            Request::new(&Quit {}),
-        ];
-        let input: String = requests.iter().map(Request::line).collect();
-        let output = process::run_tool(&command, input.as_bytes(), ANSWER_TIMEOUT)?;
-
-        read(program, &output.stdout).ok_or_else(|| {
-            let stderr = if output.stderr.is_empty() { "it printed no error".to_owned() } else { output.stderr };
-            io::Error::other(format!("{} does not list its features: {stderr}", path.display()))
-        })
+        let requests = [Request::named(&QueryMachines {}), Request::named(&QueryQmpSchema {})];
+        ask(path, &[], &requests, |output| read(program, output))
     }
+}
+
+/// Sends requests to a QEMU without a machine, and reads its output.
+pub(super) fn ask<T>(
+    path: &Path,
+    options: &[OsString],
+    requests: &[Request],
+    read: impl FnOnce(&[u8]) -> Option<T>,
+) -> io::Result<T> {
+    let mut command: Vec<OsString> = vec![path.into()];
+    command.extend(
+        ["-machine", "none", "-nodefaults", "-no-user-config", "-display", "none", "-qmp", "stdio"].map(Into::into),
+    );
+    command.extend_from_slice(options);
+    let requests = [&[Request::new(&QmpCapabilities {})], requests, &[Request::new(&Quit {})]].concat();
+    let input: String = requests.iter().map(Request::line).collect();
+    let output = process::run_tool(&command, input.as_bytes(), ANSWER_TIMEOUT)?;
+    read(&output.stdout).ok_or_else(|| {
+        let stderr = if output.stderr.is_empty() { "it printed no error".to_owned() } else { output.stderr };
+        io::Error::other(format!("{} does not list its features: {stderr}", path.display()))
+    })
 }
 
 fn read(program: Program, output: &[u8]) -> Option<Features> {

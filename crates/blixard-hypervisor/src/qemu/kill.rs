@@ -43,11 +43,15 @@ impl QemuDriver {
     pub(super) fn kill_locked(&self, vm: &str) -> Result<(), StopError> {
         let unknown = || StopError::Unknown { vm: vm.to_owned() };
         let folder = self.folder(vm).ok_or_else(unknown)?;
-        let ended = match observe(&folder, vm, true).ok_or_else(unknown)?.guard {
-            Some(record) => self.end(&folder, &record),
-            None => end_unrecorded(&folder),
-        };
-        ended.map_err(|source| StopError::Guard { doing: format!("kill vm {vm}"), source })
+        self.end_run(&folder, vm).map_err(|source| StopError::Guard { doing: format!("kill vm {vm}"), source })
+    }
+
+    /// Ends the run in a folder. The caller holds the VM's lock.
+    pub(super) fn end_run(&self, folder: &Folder, vm: &str) -> io::Result<()> {
+        match observe(folder, vm, true).and_then(|seen| seen.guard) {
+            Some(record) => self.end(folder, &record),
+            None => end_unrecorded(folder),
+        }
     }
 }
 

@@ -9,12 +9,15 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use super::QemuDriver;
+use crate::Place;
 use crate::driver::LaunchError;
 use crate::exit::ExitRecord;
+use crate::folder::Plan;
 use crate::folder::{Folder, now_ms};
 use crate::guard::{LAUNCH_TIMEOUT, Report, launch_timeout};
 use crate::identity::ProcessIdentity;
 use crate::launch::Launch;
+use crate::migration::SavedGuest;
 use crate::observe::observe;
 use crate::observed::ExitReason;
 use crate::order::{LaunchCheck, check_launch};
@@ -28,6 +31,19 @@ const REPORT_BYTES_MAX: usize = 64 * 1024;
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a launch of an earlier process is checked.
 const ADOPT_POLL: Duration = Duration::from_millis(20);
+
+/// Returns the guest that a launch continues. Fails if it has to continue one that is not there.
+fn saved_guest(folder: &Folder, launch: &Launch) -> Result<Option<crate::GuestDescription>, LaunchError> {
+    match SavedGuest::for_launch(folder, launch) {
+        Ok(None) if launch.resumes_run.is_some() => {
+            let next_step = format!("`blixard vm restart {}` boots it", launch.name);
+            Err(LaunchError::Unsuitable {
+                detail: format!("the guest's memory was not saved, or is lost: {next_step}"),
+            })
+        }
+        read => read.map_err(|source| LaunchError::Prepare { doing: "read the saved guest".to_owned(), source }),
+    }
+}
 
 impl QemuDriver {
     /// Launches a run. The caller holds the vm's lock.
@@ -48,8 +64,14 @@ impl QemuDriver {
         folder.write_launch(launch).map_err(context("write spec.json"))?;
         folder.mark_disk().map_err(context("write disk.made"))?;
         folder.clear_run().map_err(context("delete the files of the last run"))?;
-        let result =
-            self.prepare(&folder, launch).and_then(|()| self.start_guard(&folder, launch.lazy_image().is_some()));
+        let result = saved_guest(&folder, launch).and_then(|saved| {
+            let launch = &saved.as_ref().map_or_else(|| launch.clone(), |guest| guest.adapt(launch));
+            if saved.is_some() {
+                folder.write_launch(launch).map_err(context("write spec.json"))?;
+            }
+            let plan = self.prepare(&folder, launch, saved.as_ref().map(|guest| (guest, Place::Volumes)))?;
+            self.start_guard(&folder, &plan)
+        });
         if let Err(error) = &result {
             self.record_failure(&folder, launch, error);
         }
@@ -72,13 +94,13 @@ impl QemuDriver {
         Ok(false)
     }
 
-    fn start_guard(&self, folder: &Folder, is_lazy: bool) -> Result<(), LaunchError> {
+    pub(super) fn start_guard(&self, folder: &Folder, plan: &Plan) -> Result<(), LaunchError> {
         let failed = |doing: &str, error: io::Error| LaunchError::Hypervisor { detail: format!("{doing}: {error}") };
         let stderr = folder.create_guard_stderr().map_err(|error| failed("open guard.stderr", error))?;
         let mut guard = process::spawn_guard(&self.guard_command, folder.path(), stderr)
             .map_err(|error| failed("start the guard", error))?;
         let report =
-            guard.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into()).and_then(|stdout| read_report(stdout, is_lazy));
+            guard.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into()).and_then(|stdout| read_report(stdout, plan));
         let outcome = match report {
             Ok(Report::Running) => Ok(()),
             Ok(Report::Failed(detail)) => Err(explain(detail)),
@@ -136,8 +158,8 @@ fn end_guard(folder: &Folder, mut guard: Child) {
     }
 }
 
-fn read_report(mut stdout: ChildStdout, is_lazy: bool) -> io::Result<Report> {
-    let deadline = Instant::now() + launch_timeout(is_lazy) + REPORT_MARGIN;
+fn read_report(mut stdout: ChildStdout, plan: &Plan) -> io::Result<Report> {
+    let deadline = Instant::now() + launch_timeout(plan) + REPORT_MARGIN;
     let mut received = vec![];
     loop {
         if let Some(end) = received.iter().position(|&byte| byte == b'\n') {

@@ -179,9 +179,14 @@ impl Machine {
         let room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB { host.room } else { Room::default() };
 
         Self {
-            machine_type: if is_microvm { MICROVM } else { &host.pc_type }.to_owned(),
+            machine_type: if is_microvm { MICROVM } else { launch.machine_type.as_ref().unwrap_or(&host.pc_type) }
+                .to_owned(),
             accelerator: host.accelerator,
-            cpu: if has_kvm { "host" } else { EMULATED_CPU }.to_owned(),
+            cpu: match &launch.cpu_model {
+                // A guest that silently lacked a feature of its model would get it on another host.
+                Some(model) => format!("{model},{}", if has_kvm { "enforce=on" } else { "check=off" }),
+                None => if has_kvm { "host" } else { EMULATED_CPU }.to_owned(),
+            },
             vcpus: launch.vcpus,
             // Without KVM, Linux 6.12 ignores the room for CPUs.
             vcpus_max: (room.vcpus > launch.vcpus && has_kvm).then_some(room.vcpus),

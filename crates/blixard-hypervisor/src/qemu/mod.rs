@@ -10,6 +10,8 @@ mod kill;
 mod launch;
 mod live;
 mod machine;
+mod migrate;
+mod offer;
 mod point;
 mod prepare;
 mod uefi;
@@ -110,6 +112,8 @@ pub struct QemuDriver {
     probed: Mutex<Option<Probed>>,
     /// Last known features of QEMU.
     features: Mutex<Option<Features>>,
+    /// What that QEMU can run.
+    offered: Mutex<Option<(Features, blixard_core::Hypervisor)>>,
     /// Guards that are children of this process and must be reaped when they end.
     children: Mutex<Vec<Child>>,
     /// Guards that the last `list` found alive.
@@ -133,6 +137,7 @@ impl QemuDriver {
             options,
             probed: Mutex::new(None),
             features: Mutex::new(None),
+            offered: Mutex::new(None),
             children: Mutex::new(vec![]),
             watched: Mutex::new(vec![]),
             point_slots: point::Slots::default(),
@@ -183,6 +188,11 @@ impl QemuDriver {
     fn reap(&self) {
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+    }
+
+    /// Removes the control group of a run that has ended. One that stays is empty, and the next run here uses it.
+    fn remove_group(&self, folder: &Folder) {
+        folder.plan().ok().flatten().and_then(|plan| plan.group.ok()).inspect(|group| _ = cgroup::remove(group));
     }
 
     fn wake(&self) {
@@ -238,6 +248,7 @@ impl Driver for QemuDriver {
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
+        self.folder(id).filter(|_| is_vm).inspect(|folder| self.remove_group(folder));
         Ok(self.root.demote(id, is_vm).inspect(|()| self.wake())?)
     }
 
@@ -342,6 +353,10 @@ impl Driver for QemuDriver {
             }
             std::thread::sleep(SETTLE_POLL);
         }
+    }
+
+    fn migrator(&self) -> Option<&dyn crate::Migrator> {
+        Some(self)
     }
 
     fn capabilities(&self) -> Capabilities {

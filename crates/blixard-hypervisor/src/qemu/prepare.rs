@@ -9,10 +9,13 @@ use super::features::Features;
 use super::machine::{Host, Machine, Q35, Room};
 use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
+use crate::GuestDescription;
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
-use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Plan, SEED_FILE, VARIABLES_FILE};
+use crate::folder::{
+    AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE, VARIABLES_FILE, replace_file,
+};
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
@@ -26,7 +29,18 @@ const SECTOR_BYTES: u64 = 512;
 const _: () = assert!(DISKS_MAX == 1, "each disk needs a file name of its own, here and in drives.rs");
 
 impl QemuDriver {
-    pub(super) fn prepare(&self, folder: &Folder, launch: &Launch) -> Result<(), LaunchError> {
+    /// A guest that has run before comes with the place of its volumes: replicas for that of another host.
+    pub(super) fn prepare(
+        &self,
+        folder: &Folder,
+        launch: &Launch,
+        earlier: Option<(&GuestDescription, Place)>,
+    ) -> Result<Plan, LaunchError> {
+        let (origin, place) = match earlier {
+            None => (Origin::Boot, Place::Volumes),
+            Some((guest, Place::Replicas)) => (Origin::Host(guest.since_ms), Place::Replicas),
+            Some((guest, place)) => (Origin::File(guest.memory_mib), place),
+        };
         for path in launch.kernel.iter().flat_map(|kernel| std::iter::once(&kernel.path).chain(&kernel.initrd)) {
             File::open(path).map_err(context(format!("open {}", path.display())))?;
         }
@@ -42,10 +56,10 @@ impl QemuDriver {
             prepare_disk(folder, disk)?;
         }
         for volume in &launch.volumes {
-            let sized = self.root.stored(Place::Volumes, &volume.id).and_then(|folder| grow_to(&folder, volume.bytes));
+            let sized = self.root.stored(place, &volume.id).and_then(|folder| grow_to(&folder, volume.bytes));
             sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
         }
-        if let Some(seed) = &launch.seed {
+        if let Some(seed) = launch.seed.as_ref().filter(|_| earlier.is_none()) {
             let authority = launch.login_authority.as_deref();
             seed::write(&folder.path().join(SEED_FILE), seed, authority, &launch.network_cards)
                 .map_err(context("write the seed disk"))?;
@@ -54,12 +68,15 @@ impl QemuDriver {
 
         // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
         let features = self.features(&program).ok();
-        let machine = Machine::new(launch, &self.host(features.as_ref())?);
+        let machine = match earlier {
+            Some((guest, _)) => restore_machine(folder, launch, guest)?,
+            None => Machine::new(launch, &self.host(features.as_ref())?),
+        };
         machine.write(folder).map_err(context("write machine.json"))?;
 
         let has_open_timeout = features.is_none_or(|features| features.has_open_timeout);
-        let volumes = &Place::Volumes.folder(self.root.path());
-        let backends = Backends { launch, firmware: firmware.as_deref(), volumes, has_open_timeout };
+        let volumes = &place.folder(self.root.path());
+        let backends = Backends { launch, firmware: firmware.as_deref(), volumes, has_open_timeout, origin };
         let command_line = argv::command_line(&machine, backends);
         let plan = Plan {
             epoch: launch.epoch,
@@ -77,20 +94,25 @@ impl QemuDriver {
             lease: launch.lease.clone(),
             router: launch.network_cards.iter().find_map(|card| card.router.clone()),
             bridge_ports: (0..launch.network_cards.len()).filter_map(|index| launch.bridge_port(index)).collect(),
+            origin,
+            suspends_with_host: launch.suspends_with_host,
         };
-        folder.write_plan(&plan).map_err(context("write plan.json"))
+        folder.write_plan(&plan).map(|()| plan).map_err(context("write plan.json"))
+    }
+
+    pub(super) fn accelerator(&self, probed: &host::Probed) -> Result<Accelerator, LaunchError> {
+        match (self.options.accelerator, &probed.kvm) {
+            (AcceleratorChoice::Tcg, _) | (AcceleratorChoice::Auto, Err(_)) => Ok(Accelerator::Tcg),
+            (AcceleratorChoice::Auto | AcceleratorChoice::Kvm, Ok(())) => Ok(Accelerator::Kvm),
+            (AcceleratorChoice::Kvm, Err(reason)) => {
+                Err(unsuitable(format!("KVM is required by the settings but does not work here: {reason}")))
+            }
+        }
     }
 
     fn host(&self, features: Option<&Features>) -> Result<Host, LaunchError> {
         let probed = self.probed().map_err(context("probe the accelerators of this host"))?;
-        let accelerator = match (self.options.accelerator, &probed.kvm) {
-            (AcceleratorChoice::Tcg, _) | (AcceleratorChoice::Auto, Err(_)) => Accelerator::Tcg,
-            (AcceleratorChoice::Auto | AcceleratorChoice::Kvm, Ok(())) => Accelerator::Kvm,
-            (AcceleratorChoice::Kvm, Err(reason)) => {
-                return Err(unsuitable(format!("KVM is required by the settings but does not work here: {reason}")));
-            }
-        };
-
+        let accelerator = self.accelerator(&probed)?;
         // Without these facts, guests only cannot grow while they run.
         let sizes = host::probe(Path::new("/")).ok().zip(fs::read_to_string("/proc/cpuinfo").ok());
         let room = sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
@@ -103,6 +125,30 @@ impl QemuDriver {
             room: room.unwrap_or_default(),
         })
     }
+}
+
+/// Returns the hardware of a guest that has run before, and writes its seed disk.
+fn restore_machine(folder: &Folder, launch: &Launch, guest: &GuestDescription) -> Result<Machine, LaunchError> {
+    let machine = serde_json::from_value::<Machine>(guest.machine.clone()).map_err(|error| {
+        unsuitable(format!("this release cannot read the guest's hardware ({error}): upgrade the node"))
+    })?;
+    let is_listed = |id: &String| launch.volumes.iter().any(|volume| volume.id == *id);
+    if let Some(volume) = machine.volumes.iter().find(|volume| !is_listed(&volume.id)) {
+        return Err(io::Error::other(format!("the guest has volume {}, and its VM does not", volume.serial)))
+            .map_err(context("continue the guest"));
+    }
+    if guest.has_tap != launch.network_cards.iter().any(|card| card.router.is_some()) {
+        let reason = "only one of the guest and this host has the private network: see `blixard doctor`";
+        return Err(context("continue the guest")(io::Error::other(reason)));
+    }
+
+    if let Some(seed) = &guest.seed {
+        let image = data_encoding::BASE64.decode(seed.as_bytes()).map_err(io::Error::other);
+        image
+            .and_then(|image| replace_file(&folder.path().join(SEED_FILE), &image))
+            .map_err(context("write the seed disk"))?;
+    }
+    Ok(machine)
 }
 
 /// Prepares the VM's UEFI variables, and returns the file of the firmware.

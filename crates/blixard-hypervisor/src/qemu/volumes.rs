@@ -127,9 +127,10 @@ impl QemuDriver {
         running::delete_node(&mut monitor, &plugged.node())?;
 
         // A volume that the guest has had from its start is in the set with the number of its descriptor.
-        let path = self.root.stored(Place::Volumes, volume)?.path().join(DISK_FILE);
+        // Its folder was that of a replica then, if the guest has moved here.
+        let path = std::path::Path::new(volume).join(DISK_FILE);
         let inherited = folder.plan().map_err(io::Error::other)?.and_then(|plan| {
-            (FIRST_FILE_FD as u32..).zip(plan.files).find(|(_, file)| file.path == path).map(|(fd, _)| fd)
+            (FIRST_FILE_FD as u32..).zip(plan.files).find(|(_, file)| file.path.ends_with(&path)).map(|(fd, _)| fd)
         });
         for fdset_id in inherited.into_iter().chain([FIRST_SET + u32::from(plugged.lun)]) {
             let _ = monitor.execute(&RemoveFd { fdset_id });

@@ -104,6 +104,8 @@ pub(super) enum QemuEvent {
     },
     Shutdown(ShutdownCause),
     JobStatusChange,
+    /// A migration has got this status.
+    Migration(String),
 }
 
 /// Cause of a shutdown, as the hypervisor reports it.
@@ -142,6 +144,7 @@ struct ErrorData {
 struct EventData {
     action: Option<String>,
     reason: Option<String>,
+    status: Option<String>,
 }
 
 impl Message {
@@ -173,6 +176,7 @@ impl QemuEvent {
             "GUEST_PANICKED" => Self::GuestPanicked,
             "BLOCK_IO_ERROR" => Self::BlockIoError { has_paused: data.action.as_deref() == Some("stop") },
             "JOB_STATUS_CHANGE" => Self::JobStatusChange,
+            "MIGRATION" => Self::Migration(data.status.clone()?),
             "SHUTDOWN" => Self::Shutdown(match data.reason.as_deref() {
                 Some("guest-shutdown") => ShutdownCause::GuestShutdown,
                 Some("guest-reset") => ShutdownCause::GuestReset,

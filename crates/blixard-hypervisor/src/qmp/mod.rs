@@ -14,6 +14,7 @@ pub(crate) mod block;
 mod client;
 pub(crate) mod commands;
 mod message;
+pub(crate) mod migration;
 mod monitor;
 mod pause;
 mod session;

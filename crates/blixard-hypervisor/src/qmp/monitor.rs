@@ -6,8 +6,11 @@ use std::os::unix::net::UnixStream;
 
 use super::block::{POINT_NODES, POINT_SLOTS, point_name};
 use super::client::Client;
-use super::commands::{Cont, JobCancel, QmpCapabilities, QueryStatus, Quit, SystemPowerdown, SystemWakeup};
+use super::commands::{
+    Cont, Getfd, JobCancel, QmpCapabilities, QueryStatus, Quit, Stop, SystemPowerdown, SystemWakeup,
+};
 use super::message::{Message, QemuEvent, Reply, Request, ShutdownCause};
+use super::migration::{Migrate, MigrateCancel, STREAM_NAME, STREAM_URI, SetCapabilities, SetParameters};
 use super::settle::{Progress, Settling, Switch};
 
 /// Maximum length of a message. The answers to a guard's commands have a few hundred bytes.
@@ -23,6 +26,8 @@ const STATUS_CHARS_MAX: usize = 32;
 const READY_ID: &str = "ready";
 /// Id of the steps of the switch to the file of a base.
 const SETTLE_ID: &str = "settle";
+/// Id of the commands that save the guest.
+const SAVE_ID: &str = "save";
 /// Id of the query for the reason why the guest has stopped.
 const STATUS_ID: &str = "status";
 
@@ -46,6 +51,10 @@ pub(crate) enum Event {
     Panicked,
     /// The switch that [`Monitor::settle`] began has ended.
     Settled(Result<(), String>),
+    /// A migration has got this status.
+    Migration(String),
+    /// The hypervisor has refused a command of [`Monitor::save`], for this reason.
+    NotSaved(String),
 }
 
 /// Guard's end of the monitor. Commands are dropped while the hypervisor is not ready, because it would reject them.
@@ -113,7 +122,23 @@ impl Monitor {
         })
     }
 
-    fn ask_status(&mut self) {
+    /// Pauses the guest, and begins to write it to a file. The result follows as an event.
+    pub(crate) fn save(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
+        self.client.send_with_fd(&Request::new(&Getfd { fdname: STREAM_NAME }).with_id(SAVE_ID), file)?;
+        let (capabilities, parameters) =
+            (Request::new(&SetCapabilities::new(false)), Request::new(&SetParameters::new(1)));
+        for request in [capabilities, parameters, Request::new(&Stop {}), Request::new(&Migrate { uri: STREAM_URI })] {
+            self.execute(&request.with_id(SAVE_ID));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn cancel_migration(&mut self) {
+        self.execute(&Request::new(&MigrateCancel {}));
+    }
+
+    /// Asks for the run state. Unless the guest runs, it follows as an event.
+    pub(crate) fn ask_status(&mut self) {
         self.send(&Request::new(&QueryStatus {}).with_id(STATUS_ID));
     }
 
@@ -169,6 +194,7 @@ impl Monitor {
             Message::Event(QemuEvent::GuestPanicked) => Some(Event::Panicked),
             Message::Event(QemuEvent::BlockIoError { has_paused }) => has_paused.then_some(Event::Paused),
             Message::Event(QemuEvent::Shutdown(cause)) => Some(Event::Shutdown(cause)),
+            Message::Event(QemuEvent::Migration(status)) => Some(Event::Migration(status)),
             Message::Event(QemuEvent::JobStatusChange) => None,
         }
     }
@@ -186,6 +212,7 @@ impl Monitor {
                 "suspended" => Some(Event::Suspended),
                 status => Some(Event::Stopped(status.chars().take(STATUS_CHARS_MAX).collect())),
             },
+            SAVE_ID => reply.result.err().map(Event::NotSaved),
             SETTLE_ID => self.continue_switch(reply.result.map(drop)).map(Event::Settled),
             _ => None,
         }

@@ -9,6 +9,7 @@ use nix::poll::{PollFd, PollFlags};
 use super::client::Client;
 use super::commands::{Cont, QmpCapabilities, QueryStatus, Stop};
 use super::message::{Message, QemuEvent, Request};
+use super::migration::MigrateCancel;
 
 /// Maximum length of a message. The events that QEMU sends to all monitors have a few hundred bytes.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
@@ -32,13 +33,15 @@ pub(crate) struct PauseMonitor {
     unsent: Option<Wish>,
     /// True from a request to pause until the guest has stopped.
     is_pausing: bool,
+    /// True during a migration. It pauses the guest by itself, and resumes it if it then fails.
+    is_migrating: bool,
 }
 
 impl PauseMonitor {
     pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         let client = Client::new(stream, MESSAGE_BYTES_MAX);
-        Ok(Self { client, is_idle: false, is_closed: false, unsent: None, is_pausing: false })
+        Ok(Self { client, is_idle: false, is_closed: false, unsent: None, is_pausing: false, is_migrating: false })
     }
 
     pub(crate) fn resume(&mut self) {
@@ -49,6 +52,11 @@ impl PauseMonitor {
     pub(crate) fn pause(&mut self) {
         self.unsent = Some(Wish::Pause);
         self.send_wish();
+    }
+
+    /// Drops a request to resume that has not been sent.
+    pub(crate) fn withdraw_resume(&mut self) {
+        self.unsent.take_if(|wish| *wish == Wish::Resume);
     }
 
     /// Returns what the caller has to poll for.
@@ -71,6 +79,9 @@ impl PauseMonitor {
             }
             Some(Wish::Pause) => {
                 self.is_pausing = true;
+                if self.is_migrating {
+                    self.send(&Request::new(&MigrateCancel {}));
+                }
                 self.send(&Request::new(&Stop {}));
                 // A guest that had stopped before causes no event.
                 self.send(&Request::new(&QueryStatus {}).with_id(STATUS_ID));
@@ -97,11 +108,21 @@ impl PauseMonitor {
     fn shows_stop(&mut self, message: Message) -> bool {
         match message {
             Message::Greeting => self.send(&Request::new(&QmpCapabilities {}).with_id(READY_ID)),
+            Message::Event(QemuEvent::Migration(status)) => {
+                self.is_migrating = !["completed", "cancelled", "failed"].contains(&status.as_str());
+            }
             // The event comes before QEMU flushes the disks, which may take longer than the lease has left.
-            Message::Event(event) => return event == QemuEvent::Stop,
+            Message::Event(event) => return event == QemuEvent::Stop && !self.is_migrating,
             Message::Reply(reply) if reply.id.as_deref() == Some(STATUS_ID) => {
-                // A guest that has suspended itself can wake up. The timer ends it.
-                return reply.answer::<QueryStatus>().is_ok_and(|it| !["running", "suspended"].contains(&&*it.status));
+                match reply.answer::<QueryStatus>().map(|it| it.status).as_deref() {
+                    // A migration has resumed the guest, or will.
+                    Ok("running" | "finish-migrate") if self.is_pausing => {
+                        self.unsent = self.unsent.or(Some(Wish::Pause))
+                    }
+                    // A guest that has suspended itself can wake up. The timer ends it.
+                    Ok("running" | "finish-migrate" | "suspended") | Err(_) => {}
+                    Ok(_) => return true,
+                }
             }
             Message::Reply(reply) => self.is_idle |= matches!(reply.id.as_deref(), Some(READY_ID | RESUME_ID)),
         }

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use blixard_core::{Action, Actor, Change, Command, ImageId, Need, Order, VmId};
 use blixard_hypervisor::LaunchError;
 use tracing::{Instrument, info_span};
 
-use super::launch::{LaunchNumbers, describe, image_files};
+use super::launch::LaunchNumbers;
 use super::observe::LaunchFailure;
 use super::sources::sources;
 use super::{Agent, AgentState};
@@ -67,6 +66,10 @@ impl Agent {
                 Action::Launch { vm, epoch, run, restarts } => self.launch(vm, epoch, run, restarts),
                 Action::Settle { vm } => self.settle(vm),
                 Action::Stop { vm, timeout_ms } => {
+                    if let Some(run) = self.inner.raft.read(|state| state.moves.suspended.get(&vm).copied()) {
+                        self.order(vm, Order::Stop, None, async move |agent| agent.suspend(vm, run).await);
+                        continue;
+                    }
                     let timeout = Duration::from_millis(timeout_ms);
                     self.order(vm, Order::Stop, None, async move |agent| {
                         tracing::info!(%vm, timeout_ms, "stopping a vm");
@@ -133,29 +136,8 @@ impl Agent {
         let launch = || info_span!(target: trace::TARGET, "launch", %vm, epoch, run);
         let span = trace::under(self.inner.raft.trace_of(vm), launch);
         let action = async move |agent: Self| {
-            let found = agent
-                .inner
-                .raft
-                .read(|state| state.vms.get(&vm).map(|record| (record.image(), state.definition(record).into_owned())));
-            let (image, definition) = found.context("the vm no longer exists")?;
-            let manifest = agent.inner.raft.read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
-            let manifest = manifest.context("the image is no longer in the catalog")?;
-            let files = image_files(&agent.inner.images, &agent.inner.disks, vm, &definition, &manifest).await?;
-            let numbers = LaunchNumbers { epoch, run, restarts };
-            let launch = agent.inner.raft.read(|state| {
-                let mut launch = describe(state, vm, numbers, files)?;
-                launch.lease = state.availability.protections.get(&vm).map(|it| agent.inner.permit.terms(it.number));
-                Some(launch)
-            });
-            let mut launch = launch.context("the vm no longer exists")?;
-            if let (Some(router), Some(card)) = (
-                agent.inner.network.prepare(vm).await?,
-                launch.network_cards.iter_mut().find(|card| card.lan.is_none()),
-            ) {
-                (card.router, card.publish) = (Some(router), Vec::new());
-            }
-
-            tracing::info!(%vm, name = %definition.name, epoch, run, restarts, "launching a vm");
+            let launch = agent.describe_run(vm, LaunchNumbers { epoch, run, restarts }).await?;
+            tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
             let launch = agent.blocking(move |driver| driver.start(&launch));
             let launched = launch.instrument(trace::here(|| info_span!(target: trace::TARGET, "driver"))).await;

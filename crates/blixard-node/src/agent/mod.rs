@@ -22,6 +22,7 @@ mod lazy_boot;
 mod observe;
 mod prefetch;
 mod requests;
+mod runs;
 mod sources;
 mod verify;
 mod volumes;

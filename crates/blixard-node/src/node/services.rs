@@ -260,6 +260,8 @@ impl Services {
         tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
         tasks.keep("points", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.points.run()));
         tasks.keep("replicas", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run()));
+        tasks.keep("moves", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run_moves()));
+        tasks.keep("hypervisor", self, |s| s.replicas.report_hypervisor());
         if let Some(dashboard) = &self.dashboard {
             let state = (dashboard.clone(), self.server.local(), self.config.id);
             tasks.keep("dashboard", &state, |(dashboard, api, node)| dashboard.run(api, node));

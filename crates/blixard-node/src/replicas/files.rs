@@ -232,6 +232,11 @@ impl ReplicaFiles {
         let path = self.folder(Place::Replicas, disk).join(VARIABLES_FILE);
         match variables {
             _ if unless_missing(fs::read(&path))?.as_deref() == variables => Ok(()),
+            // The hypervisor of a guest that is moving here has the file open. The journal repeats an interrupted write.
+            Some(content) if path.metadata().is_ok_and(|facts| facts.len() == content.len() as u64) => {
+                let mut file = File::options().write(true).open(&path)?;
+                file.write_all(content).and_then(|()| file.sync_data())
+            }
             Some(content) => write_private(&path, content).map_err(io::Error::other),
             None => fs::remove_file(path),
         }

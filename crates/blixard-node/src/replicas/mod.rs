@@ -8,11 +8,13 @@
 //! pull.rs      keeps a replica up to date
 //! source.rs    serves the replicas of this node's disks, and reports those that fall behind
 //! salvage.rs   saves the disks that a failover has left behind
+//! moves/       moves VMs between nodes, by way of a replica
 //! files.rs     records and journals of replicas
 //! wire.rs      the protocol between the two nodes
 //! ```
 
 mod files;
+mod moves;
 mod pull;
 mod salvage;
 mod source;
@@ -91,6 +93,7 @@ struct Inner {
     refreshes: Mutex<BTreeSet<DiskId>>,
     /// Last failure of each duty that is being repeated.
     failures: Mutex<BTreeMap<DiskDuty, String>>,
+    sides: moves::Sides,
 }
 
 fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
@@ -102,7 +105,7 @@ impl Replicas {
         let ReplicaServices { me, raft, transport, transfers, agent, points, driver, vms } = services;
         let files = ReplicaFiles { root: vms, driver, recovery: Mutex::default() };
         let (whole_copies, updates) = (Semaphore::new(WHOLE_COPIES_MAX), Semaphore::new(UPDATES_MAX));
-        let (locks, receivers, refreshes, failures) = Default::default();
+        let (locks, receivers, refreshes, failures, sides) = Default::default();
         let inner = Inner {
             me,
             raft,
@@ -117,6 +120,7 @@ impl Replicas {
             receivers,
             refreshes,
             failures,
+            sides,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -162,7 +166,8 @@ impl Replicas {
                 DiskDuty::Watch(group) => return self.watch(group).await,
                 DiskDuty::Create(volume) => self.create(volume).await,
                 DiskDuty::Release(volume, vm) => self.release(volume, vm).await,
-                DiskDuty::Promote(group) => self.promote(group).await,
+                DiskDuty::Promote(group) => self.promote(group).await.map(|done| done.map(|(report, _)| report)),
+                DiskDuty::Vacate(id) => self.vacate(id).await.map(|()| None),
                 DiskDuty::Delete(disk) => self.delete(disk).await,
                 DiskDuty::Salvage(id) => self.salvage(id).await,
                 DiskDuty::Collect(id) => self.collect(id).await,
@@ -219,6 +224,7 @@ impl Replicas {
             let Some(order) = raft.read(|state| state.replica(disk, *me)).filter(|it| !it.is_wanted()) else {
                 return Ok(None);
             };
+            files.driver.migrator().map(|migrator| migrator.abandon(&disk.to_string())).transpose()?;
             files.delete(Place::Replicas, disk)?;
             if order == Replica::Retired {
                 files.delete(Place::Volumes, disk)?;
@@ -228,7 +234,8 @@ impl Replicas {
         self.with_locks(&[disk], delete).await
     }
 
-    async fn promote(&self, id: DiskId) -> io::Result<Option<StorageReport>> {
+    /// Returns the report of a promotion, and the mark of its point.
+    async fn promote(&self, id: DiskId) -> io::Result<Option<(StorageReport, PointId)>> {
         let found = self.inner.raft.read(|state| {
             let group = state.disk_group(id)?;
             let promotion = state.promotion_of(&group).filter(|promotion| promotion.node == self.inner.me)?;
@@ -237,16 +244,20 @@ impl Replicas {
         });
         let Some((vm, promotion, disks)) = found else { return Ok(None) };
         let vm = vm.filter(|_| disks.contains(&id));
-        let launch = match vm {
+        let mut launch = match vm {
             Some(vm) => Some(self.inner.agent.describe_disks(vm).await.map_err(io::Error::other)?),
             None => None,
         };
+        launch.iter_mut().for_each(|launch| launch.arrival = Some(promotion.to_string()));
 
         let (replicas, runtime, own) = (self.clone(), Handle::current(), disks.clone());
         let point =
             self.with_locks(&disks, move || replicas.promote_disks(&runtime, promotion, &own, launch.as_ref())).await?;
         let Some(vm) = vm else {
-            return Ok(Some(StorageReport::Promoted { id: promotion, snapshots: Vec::new(), login: None }));
+            return Ok(Some((
+                StorageReport::Promoted { id: promotion, snapshots: Vec::new(), login: None },
+                point.mark,
+            )));
         };
 
         let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
@@ -261,7 +272,7 @@ impl Replicas {
             // The next deletion of a snapshot frees their chunks.
             store.delete(&deleted).map(|()| kept)
         });
-        Ok(Some(StorageReport::Promoted { id: promotion, snapshots: snapshots.await??, login }))
+        Ok(Some((StorageReport::Promoted { id: promotion, snapshots: snapshots.await??, login }, point.mark)))
     }
 
     /// Moves the folders of replicas to those of their disks, the VM's own last. Returns their point.
@@ -389,6 +400,7 @@ impl Replicas {
                 _ if state.storage.salvages.values().any(|it| it.at.node == *me && it.disks().any(|it| it == disk)) => {
                     true
                 }
+                _ if state.moves.departures.values().any(|it| it.at.node == *me && it.disks.contains(&disk)) => true,
                 (Place::Replicas, replica) => replica.is_some(),
                 (_, Some(Replica::Retired)) => true,
                 _ => state.storage.volumes.get(&disk).is_some_and(|volume| volume.node == Some(*me)),

@@ -29,19 +29,19 @@ const RETRY_WAITS: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 
 /// What the state says about the group of a replica. A change ends the wait for the next point.
 #[derive(Clone, PartialEq)]
-struct Wanted {
-    group: DiskGroup,
+pub(super) struct Wanted {
+    pub(super) group: DiskGroup,
     source: NodeId,
-    version: Option<BlobHash>,
+    pub(super) version: Option<BlobHash>,
     snapshots: Vec<PointId>,
     /// Snapshots that only this node has so far.
     uncollected: Vec<PointId>,
-    is_listed_as_whole: bool,
+    pub(super) is_listed_as_whole: bool,
 }
 
 impl Wanted {
     /// Returns none while no node can give the replica a point.
-    fn of(state: &State, id: DiskId, me: NodeId) -> Option<Self> {
+    pub(super) fn of(state: &State, id: DiskId, me: NodeId) -> Option<Self> {
         let group = state.disk_group(id).filter(|group| state.promotion_of(group).is_none())?;
         let has_all = group.disks.iter().all(|disk| state.replica(disk.id, me).is_some_and(|it| it.is_wanted()));
         let source = group.node.filter(|node| *node != me && has_all)?;
@@ -116,13 +116,13 @@ impl Replicas {
     }
 
     /// Tells the node of a group how its replica is. After a failure, that node counts the replica as older.
-    async fn confirm(&self, wanted: &Wanted, delay: Option<String>, has_failed: bool) {
+    pub(super) async fn confirm(&self, wanted: &Wanted, delay: Option<String>, has_failed: bool) {
         let news = News { point: self.own_point(&wanted.group).await, delay, has_failed };
         let _ =
             self.ask::<()>(wanted.source, &Request::Confirm { group: wanted.group.id, news }, HEARTBEAT_EVERY).await;
     }
 
-    async fn round(
+    pub(super) async fn round(
         &self,
         wanted: &Wanted,
         started: Instant,
@@ -166,7 +166,7 @@ impl Replicas {
         {
             self.report(StorageReport::Copied { disks, is_whole: true }).await;
         }
-        if group.destination == Some(self.inner.me) {
+        if group.vm().is_none() && group.destination == Some(self.inner.me) {
             self.report_arrival(group.id, point).await?;
         }
 
@@ -175,6 +175,21 @@ impl Replicas {
             Err(_) if Instant::now() >= until => Ok(()),
             copied => copied.map_err(|error| io::Error::new(error.kind(), format!("copy a snapshot: {error}"))),
         }
+    }
+
+    /// Gets the changes since the last point, and nothing else.
+    pub(super) async fn pull_changes(&self, wanted: &Wanted) -> io::Result<PointInfo> {
+        let pull = |replicas: &Self, wanted: &Wanted, session: &Session| replicas.pull(&wanted.group, session, false);
+        self.with_source(wanted, None, pull)
+            .await?
+            .ok_or_else(|| io::Error::other("the record of its last writes is lost"))
+    }
+
+    /// Returns true if the replica has all snapshots of its VM.
+    pub(super) async fn has_snapshots(&self, wanted: &Wanted) -> io::Result<bool> {
+        let store = VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
+        let present = tasks::blocking(move || store.points()).await??;
+        Ok(wanted.snapshots.iter().all(|id| present.contains(id)))
     }
 
     /// Takes over a volume that moves here, if the replica has its last content.
@@ -344,7 +359,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    fn ask<T: serde::de::DeserializeOwned>(&self, request: &Request) -> io::Result<(T, Incoming)> {
+    pub(super) fn ask<T: serde::de::DeserializeOwned>(&self, request: &Request) -> io::Result<(T, Incoming)> {
         let (answer, send, recv) = self.link.wait(wire::ask(&self.connection, request))??;
         Ok((answer, Incoming::new(self.link.clone(), send, recv)))
     }

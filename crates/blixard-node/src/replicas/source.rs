@@ -117,6 +117,14 @@ impl Replicas {
                 self.note_refresh(group, node);
                 wire::answer(Ok(()))
             }
+            Request::Hardware { vm } => wire::answer(self.own_hardware(vm).await.as_ref()),
+            Request::Arrival { vm } => wire::answer(Ok(self.own_progress(vm))),
+            Request::Guest { vm, id } => wire::answer(self.describe_for(vm, id, node).await.as_ref()),
+            Request::Memory { vm, id, guest } => {
+                return self.send_memory((vm, id, *guest), (node, peer), (send, recv)).await;
+            }
+            Request::Departure { vm, id } => wire::answer(self.departure(vm, id, node).await.as_ref()),
+            Request::Complete { vm, id } => wire::answer(self.complete(vm, id, node).await.as_ref()),
             Request::Objects { vm, objects } => match self.folder_for(vm, node) {
                 Ok(folder) => return self.send_objects(&folder, objects, peer, (send, recv)).await,
                 Err(error) => wire::answer::<()>(Err(&error)),

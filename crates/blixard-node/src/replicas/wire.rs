@@ -46,6 +46,18 @@ pub(super) enum Request {
     Status { group: DiskId },
     /// Asks a replica to get its next point now. The answer is `null`.
     Refresh { group: DiskId },
+    /// Asks a VM's node for the hardware of its guest, and for its round trips to other nodes.
+    Hardware { vm: VmId },
+    /// Asks the new node of a move for its progress.
+    Arrival { vm: VmId },
+    /// Asks the old node of the live move with this id for the hardware and the description of its guest.
+    Guest { vm: VmId, id: PointId },
+    /// Asks it to send that guest. The answer is `null`, and then QEMU's stream.
+    Memory { vm: VmId, id: PointId, guest: Box<blixard_hypervisor::GuestDescription> },
+    /// Asks it for the progress of that stream.
+    Departure { vm: VmId, id: PointId },
+    /// Asks it for the rest of its paused guest. The answer has the durations of the pause and of this step.
+    Complete { vm: VmId, id: PointId },
 }
 
 /// Content that a replica has of a disk.

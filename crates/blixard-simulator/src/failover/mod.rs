@@ -4,6 +4,7 @@
 //! mod.rs        creates the VMs, changes them, and checks that they run once the faults have ended
 //! holder.rs     the node's side of the lease, and its orders to guards
 //! replicas.rs   a stand-in for replicas, whose points are only times
+//! moves.rs      a stand-in for both sides of a move, whose memory is a count of steps
 //! faults.rs     random faults, and faults at the moment of a fence
 //! ```
 //!
@@ -11,6 +12,7 @@
 
 mod faults;
 mod holder;
+mod moves;
 mod replicas;
 
 use std::sync::Arc;
@@ -52,6 +54,9 @@ fn start_tasks(world: &Arc<World>, raft: &Raft, number: u64) {
     drop(runtime::spawn(holder::instruct_guards(world.clone(), raft.clone(), number)));
     drop(runtime::spawn(holder::fence_at_once(world.clone(), raft.clone(), number)));
     drop(runtime::spawn(replicas::run(world.clone(), raft.clone(), number)));
+    if moves::are_wanted(world) {
+        drop(runtime::spawn(moves::run(world.clone(), raft.clone(), number)));
+    }
 }
 
 /// Creates the VMs, and then injects faults for this time.
@@ -69,7 +74,8 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
 
     let is_gentle = world.planted.is_none() && world.rng.percent(20);
     world.with_fleet(|fleet| fleet.is_gentle = is_gentle);
-    let tasks = [SimRuntime::spawn(faults::run(world.clone())), SimRuntime::spawn(change_vms(world.clone()))];
+    let mut tasks = vec![SimRuntime::spawn(faults::run(world.clone())), SimRuntime::spawn(change_vms(world.clone()))];
+    tasks.extend(moves::are_wanted(world).then(|| SimRuntime::spawn(moves::request(world.clone(), VMS))));
     SimRuntime::sleep(time).await;
     world.end_faults();
     for task in tasks {
@@ -118,7 +124,9 @@ pub(crate) async fn settle(world: &World) {
             };
             let vm = state.vms.values().find(|vm| !is_settled(vm));
             let vm = vm.map(|vm| format!("{} is not running and protected: {:?}", vm.name, vm.observed));
-            vm.or_else(|| state.fenced_nodes().first().map(|node| format!("node {node} is fenced")))
+            let has_moves = !state.moves.active.is_empty() || !state.moves.departures.is_empty();
+            vm.or_else(|| has_moves.then(|| format!("moves have not ended: {:?}", state.moves)))
+                .or_else(|| state.fenced_nodes().first().map(|node| format!("node {node} is fenced")))
         });
         if lacking.is_none() {
             return;

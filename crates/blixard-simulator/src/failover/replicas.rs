@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{Change, CopyAge, DiskDuty, DiskId, LocalVm, LocalVmState, NodeId, State, StorageReport, VmId};
+use blixard_core::{
+    Change, CopyAge, DiskDuty, DiskId, LocalVm, LocalVmState, MoveChange, NodeId, PointId, State, StorageReport, VmId,
+};
 
 use crate::fleet::Copy;
 use crate::member::Raft;
@@ -15,7 +17,7 @@ use crate::world::{World, exited, id, within};
 const ROUND_WAIT: Duration = Duration::from_millis(300);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn with_copy<T>(world: &World, number: u64, vm: VmId, act: impl FnOnce(&mut Copy) -> T) -> T {
+pub(super) fn with_copy<T>(world: &World, number: u64, vm: VmId, act: impl FnOnce(&mut Copy) -> T) -> T {
     world.with_fleet(|fleet| act(fleet.host(number).replicas.entry(vm).or_default()))
 }
 
@@ -45,10 +47,10 @@ pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
     }
 }
 
-struct Worker<'a> {
-    world: &'a World,
-    raft: &'a Raft,
-    number: u64,
+pub(super) struct Worker<'a> {
+    pub(super) world: &'a World,
+    pub(super) raft: &'a Raft,
+    pub(super) number: u64,
 }
 
 impl Worker<'_> {
@@ -61,6 +63,7 @@ impl Worker<'_> {
                 let salvage = state.storage.salvages.get(&failover)?;
                 self.remove_old_disk(salvage.vm, salvage.at.epoch).then_some(StorageReport::Salvaged(failover, None))
             }),
+            DiskDuty::Vacate(id) => return self.vacate(id).await,
             _ => None,
         };
         if let Some(report) = report {
@@ -68,7 +71,8 @@ impl Worker<'_> {
         }
     }
 
-    async fn replicate(&self, disk: DiskId) -> Option<StorageReport> {
+    /// Gets a point. Returns the report that the state still lacks.
+    pub(super) async fn replicate(&self, disk: DiskId) -> Option<StorageReport> {
         let (&Self { world, raft, number }, vm, asked_at) = (self, VmId(disk.0), Some(wall_clock()));
         let source = raft.read(|state| state.disk_group(disk)?.node)?;
         let ask = world.ask(number, source.0, |raft| async move { raft });
@@ -78,7 +82,7 @@ impl Worker<'_> {
 
         let has_lost_point = with_copy(world, number, vm, |copy| {
             let has_lost_point = copy.written < copy.confirmed;
-            (copy.flushed, copy.written) = (copy.written, asked_at);
+            (copy.flushed, copy.written) = (copy.written, copy.written.max(asked_at));
             has_lost_point
         });
         if has_lost_point {
@@ -88,7 +92,8 @@ impl Worker<'_> {
         }
         if !world.is_planted(Planted::ConfirmedBeforeFlush) {
             runtime::sleep(world.rng.millis(1, 50)).await;
-            with_copy(world, number, vm, |copy| copy.flushed = asked_at);
+            // The product's lock keeps a deletion from meeting the point of a move.
+            with_copy(world, number, vm, |copy| (copy.written == asked_at).then(|| copy.flushed = asked_at))?;
         }
         with_copy(world, number, vm, |copy| copy.confirmed = asked_at);
 
@@ -96,7 +101,7 @@ impl Worker<'_> {
         (!is_listed).then(|| StorageReport::Copied { disks: vec![disk], is_whole: true })
     }
 
-    fn promote(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
+    pub(super) fn promote(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
         let (vm, promotion) = (state.vms.get(&VmId(disk.0))?, state.storage.promotions.get(&disk)?);
         if !has_disk(self.world, state, vm.id) {
             self.remove_old_disk(vm.id, vm.epoch - 1).then_some(())?;
@@ -105,12 +110,24 @@ impl Worker<'_> {
                 let text = format!("{} has failed over to host {}, which lacks its point", vm.name, self.number);
                 self.world.with_oracle(|oracle| oracle.violation(text));
             }
+            let is_move = state.moves.active.contains_key(&vm.id);
             let state = exited("it has not run here", true, wall_clock());
             let found = LocalVm { epoch: vm.epoch, run: vm.desired.run, restarts: 0, state, for_ms: 0 };
             self.world.with_host(self.number, |host| host.guests.vms.insert(vm.id, found));
-            self.world.with_oracle(|oracle| oracle.tally.failovers += 1);
+            self.world.with_oracle(|oracle| oracle.tally.failovers += u64::from(!is_move));
         }
         Some(StorageReport::Promoted { id: promotion.id, snapshots: Vec::new(), login: None })
+    }
+
+    async fn vacate(&self, id: PointId) {
+        let Some(left) = self.raft.read(|state| state.moves.departures.get(&id).cloned()) else { return };
+        if self.remove_old_disk(left.vm, left.at.epoch) {
+            let at = left.point.map(|_| wall_clock());
+            with_copy(self.world, self.number, left.vm, |copy| {
+                *copy = Copy { written: at, flushed: at, confirmed: at }
+            });
+            propose_once(self.raft, Change::Move(MoveChange::Vacated(id))).await;
+        }
     }
 
     fn delete(&self, state: &State, disk: DiskId) -> Option<StorageReport> {

@@ -5,7 +5,7 @@ mod oracle;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::{Enforcer, Permit, State, UnixMs, VmId};
+use blixard_core::{Enforcer, Permit, PointId, State, UnixMs, VmId};
 
 use super::thread::virtual_ns;
 pub(crate) use oracle::{Guest, Oracle};
@@ -60,6 +60,10 @@ pub(crate) struct Guard {
     pub(crate) retry_ms: Option<u64>,
     /// Last permit of a host that is cut off for good, while a copy of its data directory runs in its place.
     pub(crate) of_original: Option<Permit>,
+    /// Move for which the guest is held.
+    pub(crate) held_for: Option<PointId>,
+    /// True while the guest waits in the folder of a replica.
+    pub(crate) is_arriving: bool,
 }
 
 /// A replica, with the times of its points by the clock of its host.

@@ -2,6 +2,7 @@
 //!
 //! - A guest never executes after a later, protected guest of its VM has executed.
 //! - A guest whose guard has confirmed its protection does not execute while its node is fenced.
+//! - A guest that has moved continues from the last step that it has executed on its old host.
 //! - A guest that was never protected never pauses. With only gentle faults, none does, and no node is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,12 @@ pub(crate) struct Oracle {
     ever_protected: BTreeSet<VmId>,
     /// Number of the latest guest of each VM that has executed with a confirmed protection.
     latest: BTreeMap<VmId, usize>,
+    /// Steps that each guest has executed.
+    steps: BTreeMap<usize, u64>,
+    /// For each guest that has come from another host: its guest there, and the steps of that when it was sent.
+    origins: BTreeMap<usize, (usize, u64)>,
+    /// Guests that another one has continued.
+    continued: BTreeSet<usize>,
 }
 
 /// One start of a VM. Later starts have higher numbers.
@@ -54,10 +61,24 @@ impl Oracle {
         if self.fenced.contains(&host) && (is_gentle || self.is_protected(guest)) {
             return Err(format!("vm {vm} executes on host {host}, which is fenced"));
         }
+        *self.steps.entry(guest.number).or_default() += 1;
+        let origin = self.origins.remove(&guest.number);
+        self.continued.extend(origin.map(|(old, _)| old));
+        if self.continued.contains(&guest.number) || origin.is_some_and(|(old, sent)| self.steps_of(old) != sent) {
+            return Err(format!("vm {vm} has executed on both sides of a move; one is host {host}"));
+        }
         if self.is_protected(guest) {
             self.latest.insert(guest.vm, guest.number);
         }
         Ok(())
+    }
+
+    pub(crate) fn steps_of(&self, number: usize) -> u64 {
+        self.steps.get(&number).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn arrives(&mut self, number: usize, origin: (usize, u64)) {
+        self.origins.insert(number, origin);
     }
 
     pub(crate) fn pauses(&self, guest: Guest, is_gentle: bool) -> Result<(), String> {

@@ -68,6 +68,27 @@ Voters are spread over zones. A label sets the zone of a node: `blixard node --l
   blixard cluster what-if --lose paris      all nodes with the label zone=paris
   blixard cluster what-if --lose 2 -o name  the VMs that would stay down")]
     WhatIf(WhatIf),
+    /// Move all VMs, volumes, replicas and last copies of images away from a node, and cordon it.
+    #[command(after_help = "Examples:
+  blixard cluster drain 3 --dry-run
+  blixard cluster drain 3               before its host goes down
+  blixard cluster drain 3 --cold        reboot the guests that cannot move live
+
+The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`.")]
+    Drain(super::drain::Drain),
+    /// Keep new VMs and replicas off a node. Those that it has stay.
+    #[command(after_help = "Examples:
+  blixard cluster cordon 3")]
+    Cordon(super::drain::OfNode),
+    /// Let a node get VMs again, and end its drain.
+    #[command(after_help = "Examples:
+  blixard cluster uncordon 3")]
+    Uncordon(super::drain::OfNode),
+    /// Move VMs one by one, to restore their placement rules and to even out the load. No guest reboots.
+    #[command(after_help = "Examples:
+  blixard cluster rebalance --dry-run
+  blixard cluster rebalance --pace 1m")]
+    Rebalance(super::drain::Rebalance),
     /// Transfer leadership to another voter, for example before the leader's host goes down.
     #[command(after_help = "Examples:
   blixard cluster transfer-leader           to the voter with the most recent log
@@ -82,8 +103,12 @@ Voters are spread over zones. A label sets the zone of a node: `blixard node --l
     /// Remove the node that answers this command from the cluster. It gives up its vote and then stops.
     #[command(after_help = "Examples:
   blixard cluster leave --addr 127.0.0.1:7003
+  blixard cluster leave --addr 127.0.0.1:7003 --drain
   blixard cluster leave --addr 127.0.0.1:7003 --force")]
     Leave {
+        /// Drain the node first.
+        #[arg(long, conflicts_with = "force")]
+        drain: bool,
         /// Leave even if the node has vms or the last copy of an image. Both are lost.
         #[arg(long)]
         force: bool,
@@ -254,7 +279,14 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let answer = serde_json::json!({ "leader": leader });
             output.show(&answer, |_| format!("node {leader} is the leader\n"), |_| vec![leader])
         }
-        Verb::Leave { force, output } => {
+        Verb::Drain(drain) => drain.run(client).await,
+        Verb::Cordon(of) => of.cordon(client).await,
+        Verb::Uncordon(of) => of.uncordon(client).await,
+        Verb::Rebalance(rebalance) => rebalance.run(client).await,
+        Verb::Leave { drain, force, output } => {
+            if drain {
+                super::drain::drain(client, client.own_node().await?, false).await?;
+            }
             let node = client.leave(force).await?;
             let answer = serde_json::json!({ "left": node });
             output.show(&answer, |_| format!("node {node} has left the cluster and stops\n"), |_| vec![node])

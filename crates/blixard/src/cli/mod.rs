@@ -20,6 +20,7 @@ mod disk_export;
 mod dns;
 mod doc;
 mod doctor;
+mod drain;
 mod events;
 mod fetch;
 mod files;

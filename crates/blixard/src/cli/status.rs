@@ -22,14 +22,18 @@ struct Status {
     #[serde(flatten)]
     cluster: ClusterView,
     feature_level: LevelStatus,
+    cordons: Vec<blixard_api::CordonView>,
 }
 
 /// Prints the status.
 pub(super) async fn run(client: &Client, stale: bool, all: bool, output: Output) -> anyhow::Result<()> {
-    let (cluster, level) = tokio::try_join!(client.cluster(stale), client.feature_level(stale))?;
+    let cordons = async {
+        client.cordons().await.or_else(|error| if error.needs_upgrade() { Ok(Vec::new()) } else { Err(error) })
+    };
+    let (cluster, level, cordons) = tokio::try_join!(client.cluster(stale), client.feature_level(stale), cordons)?;
     output.show(
-        &Status { feature_level: LevelStatus::new(level, &cluster), cluster },
-        |status| text(&status.cluster, &status.feature_level, all),
+        &Status { feature_level: LevelStatus::new(level, &cluster), cluster, cordons },
+        |status| text(&status.cluster, &status.feature_level, &status.cordons, all),
         |status| status.cluster.nodes.iter().map(|node| node.id).collect(),
     )
 }
@@ -45,13 +49,17 @@ pub(super) fn settings(view: &ClusterView) -> String {
 }
 
 /// Formats the state of the cluster. Lists every node if `all` is set.
-fn text(view: &ClusterView, level: &LevelStatus, all: bool) -> String {
+fn text(view: &ClusterView, level: &LevelStatus, cordons: &[blixard_api::CordonView], all: bool) -> String {
     let mut facts = Table::of_pairs();
     facts.row([&"cluster", &view.cluster_id]);
     let leader = view.leader.map_or_else(|| "none".to_owned(), |leader| format!("node {leader}"));
     facts.row([&"leader", &format!("{leader}, term {}", view.term)]);
     facts.row([&"quorum", &view.margin]);
     facts.row([&"nodes", &nodes_text(view)]);
+    if !cordons.is_empty() {
+        let each = cordons.iter().map(|it| format!("node {}{}", it.node, if it.is_draining { " (drain)" } else { "" }));
+        facts.row([&"cordoned", &output::list(each)]);
+    }
     facts.row([&"settings", &settings(view)]);
     let unknown = if view.vms_unknown > 0 { format!(" ({} unknown)", view.vms_unknown) } else { String::new() };
     let (vms, images) = (plural(view.vms, "vm", "vms"), plural(view.images, "image", "images"));
@@ -282,7 +290,7 @@ pub(super) mod tests {
     }
 
     fn text(view: &ClusterView, all: bool) -> String {
-        super::text(view, &LevelStatus::new(blixard_api::LevelView { level: 1 }, view), all)
+        super::text(view, &LevelStatus::new(blixard_api::LevelView { level: 1 }, view), &[], all)
     }
 
     /// Returns the first column of the table of nodes.

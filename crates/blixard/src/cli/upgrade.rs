@@ -7,11 +7,15 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use blixard_api::{Client, ClusterView, ImageView, NodeState, NodeView, Role, VmView};
 use blixard_core::{NodeId, Release, VmName, VmPhase};
+use futures::StreamExt;
 use serde::Serialize;
 
 use super::level::LevelStatus;
 use super::output::{self, Output, Table};
 use super::status;
+
+/// Nodes whose drains are planned at once.
+const DRAINS_AT_ONCE: usize = 8;
 
 #[derive(Debug, Serialize)]
 struct Plan {
@@ -32,19 +36,31 @@ struct Step {
     pauses_writes: bool,
     /// Running vms whose disk reads wait while the node's process is down.
     stalls_vms: Vec<VmName>,
+    /// VMs and other things that a drain would leave on the node, if the cluster can drain.
+    stays_in_drain: Option<Vec<String>>,
 }
 
 /// Prints the plan.
 pub(super) async fn run(client: &Client, output: Output) -> anyhow::Result<()> {
     let (cluster, level) = tokio::try_join!(client.cluster(false), client.feature_level(false))?;
     let (vms, images) = tokio::try_join!(client.vms(false), client.images())?;
+    let can_drain = level.level >= blixard_core::FeatureLevel::THIRD.number();
     let versions = cluster.nodes.iter().map(|node| node.version.as_str()).chain([env!("CARGO_PKG_VERSION")]);
     let newest = versions.filter_map(Release::of).max().context("read the version of this program")?;
-    let plan = Plan {
+    let mut plan = Plan {
         version: newest.to_string(),
         feature_level: LevelStatus::new(level, &cluster),
         steps: steps(&cluster, newest, dependent_vms(&vms, &images)),
     };
+    let drains = futures::stream::iter(plan.steps.iter_mut().filter(|_| can_drain)).for_each_concurrent(
+        DRAINS_AT_ONCE,
+        async |step| {
+            // The order of the nodes does not depend on this answer.
+            let Ok(view) = client.drain_plan(step.node, false).await else { return };
+            step.stays_in_drain = Some(view.moves.into_iter().filter(|it| it.is_blocked()).map(|it| it.name).collect());
+        },
+    );
+    drains.await;
     output.show(&plan, text, |plan| plan.steps.iter().map(|step| step.node).collect())
 }
 
@@ -82,6 +98,7 @@ fn steps(cluster: &ClusterView, release: Release, mut dependent: BTreeMap<NodeId
         version: node.version.clone(),
         pauses_writes: is_ready(node) && votes(node) && !has_spare_voter,
         stalls_vms: dependent.remove(&node.id).unwrap_or_default(),
+        stays_in_drain: None,
     };
     nodes.into_iter().map(step).collect()
 }
@@ -107,9 +124,20 @@ fn text(plan: &Plan) -> String {
              images: `blixard transfer list`. All other guests run on.\n"
         };
         parts.push(vms.to_owned());
+        parts.extend(drain_advice(steps));
     }
     parts.extend(feature_level.way_back());
     parts.join("\n")
+}
+
+fn drain_advice(steps: &[Step]) -> Option<String> {
+    steps.iter().find(|step| step.stays_in_drain.is_some())?;
+    let staying = steps.iter().filter_map(|step| {
+        let names = step.stays_in_drain.as_ref().filter(|names| !names.is_empty())?;
+        Some(format!("A drain of node {} would leave {} there.\n", step.node, output::list(names)))
+    });
+    let advice = "If a host has to reboot too, run `blixard cluster drain NODE` before, and\n`blixard cluster uncordon NODE` after.\n";
+    Some(staying.fold(advice.to_owned(), |text, line| text + &line))
 }
 
 fn table(steps: &[Step]) -> String {

@@ -40,10 +40,12 @@ fn every_command_shows_examples() {
     let expected = "api openapi|api proxy|apply|backup create|backup delete|backup extract|backup list|\
                     backup restore|backup target add|backup target list|backup target remove|backup verify|\
                     catalog follow|catalog list|catalog publish|catalog pull|catalog unfollow|catalog withdraw|\
-                    client id|cluster clients|cluster discover|cluster dns-record|cluster grant|cluster join|\
-                    cluster leave|cluster log|cluster recover|cluster remove|cluster revoke|cluster rotate-logins|\
+                    client id|cluster clients|cluster cordon|cluster discover|cluster dns-record|cluster drain|\
+                    cluster grant|cluster join|\
+                    cluster leave|cluster log|cluster rebalance|\
+                    cluster recover|cluster remove|cluster revoke|cluster rotate-logins|\
                     cluster set|cluster status|cluster token create|cluster token list|cluster token revoke|\
-                    cluster transfer-leader|cluster upgrade|cluster voters|cluster what-if|completions|\
+                    cluster transfer-leader|cluster uncordon|cluster upgrade|cluster voters|cluster what-if|completions|\
                     config show|context add|\
                     context list|context remove|context show|context use|doc create|doc delete|doc export|doc get|\
                     doc join|doc leave|doc list|doc ls|doc set|doc share|doc watch|doctor|events|export|fetch|\
@@ -54,8 +56,9 @@ fn every_command_shows_examples() {
                     peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer limit|transfer list|\
                     transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm clone|vm console|\
                     vm cp|vm create|vm delete|vm exec|vm explain|vm export-disk|vm failover|vm forward|vm list|vm logs|\
-                    vm rename|vm restart|vm screen|vm set|vm snapshot create|vm snapshot delete|vm snapshot list|\
-                    vm snapshot restore|vm ssh|vm start|vm status|vm stop|volume attach|\
+                    vm migrate|vm rename|vm restart|vm resume|\
+                    vm screen|vm set|vm snapshot create|vm snapshot delete|vm snapshot list|\
+                    vm snapshot restore|vm ssh|vm start|vm status|vm stop|vm suspend|volume attach|\
                     volume create|volume delete|volume detach|volume failover|volume list|volume set|volume status";
     assert_eq!(seen.join("|"), expected);
 }
@@ -71,6 +74,9 @@ fn the_examples_are_valid_commands() {
         "cluster remove",
         "cluster recover",
         "cluster what-if",
+        "cluster drain",
+        "cluster rebalance",
+        "vm migrate",
         "net create",
         "net delete",
         "net explain",

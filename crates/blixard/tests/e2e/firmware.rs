@@ -87,7 +87,22 @@ fn a_cd_and_a_disk_for_uefi_boot() {
     assert!(run("vm screen kernel").ends_with(6).stderr.contains("vm set kernel --screen"));
     run("vm stop kernel --force").ends_with(0);
     run("vm set modern --ha --unset node").ends_with(0);
+    moves_there_and_back(&cluster, &name);
     boots_after_a_failover(cluster);
+}
+
+fn moves_there_and_back(cluster: &Cluster, variable: &[u8]) {
+    for to in [2, 3] {
+        let vm =
+            cluster.wait_for_vm(1, "modern", "protected", |vm| vm["options"]["protection"]["is_protected"] == true);
+        assert_eq!(cluster.line(&format!("vm migrate modern --to {to} -o json")).ends_with(0).json()["mode"], "live");
+        let variables = std::fs::read(cluster.vm_dir(to, &vm).join("uefi-vars.fd")).unwrap();
+        assert!(variables.windows(variable.len()).any(|bytes| bytes == variable));
+        assert!(!cluster.vm_log(1, "modern").contains("BdsDxe"), "the firmware has started again");
+    }
+    eventually("one replica", || {
+        (cluster.vm(1, "modern")?["options"]["replicas"].as_array()?.len() == 1).then_some(())
+    });
 }
 
 fn boots_after_a_failover(mut cluster: Cluster) {

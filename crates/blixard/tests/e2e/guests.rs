@@ -120,12 +120,16 @@ impl Cluster {
 
     /// Opens the console of a vm through a node.
     pub(crate) fn console(&self, id: usize, name: &str) -> Session {
-        let registry = self.registry(id);
-        let start = || Session::start(&self.env, &["vm", "console", name, "--addr", &registry]);
-        let mut console = self.on_host(id, start);
+        let mut console = self.session(id, &["vm", "console", name]);
         console.sees("Ctrl-]");
         console.becomes_raw();
         console
+    }
+
+    /// Starts a command that contacts this node, in a terminal.
+    pub(crate) fn session(&self, id: usize, arguments: &[&str]) -> Session {
+        let (env, registry) = (&self.env, self.registry(id));
+        self.on_host(id, || Session::start(env, &[arguments, &["--addr", &registry]].concat()))
     }
 
     /// Returns the processes of a vm on its node, from the guard's record.
@@ -167,8 +171,8 @@ pub(crate) fn is_alive(pid: Pid) -> bool {
 
 /// Kills all guests that run in a data directory.
 pub(crate) fn kill_guests(data_dir: &Path) {
-    let Ok(vms) = std::fs::read_dir(data_dir.join("vms")) else { return };
-    for vm in vms.flatten() {
+    let folders = ["vms", "vms/replicas"].into_iter().flat_map(|folder| std::fs::read_dir(data_dir.join(folder)));
+    for vm in folders.flatten().flatten() {
         let Some(processes) = Processes::read(&vm.path().join("guard.json")) else { continue };
         // Kills only the guard of this folder. Its process id may belong to another process meanwhile.
         let folder = std::fs::read_link(format!("/proc/{}/cwd", processes.guard));

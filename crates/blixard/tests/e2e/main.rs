@@ -36,6 +36,7 @@ mod logins;
 mod logs;
 mod mail_server;
 mod mobility;
+mod moves;
 mod nat;
 mod network_settings;
 mod node_log;

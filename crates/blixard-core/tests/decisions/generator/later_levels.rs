@@ -33,6 +33,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         1 => (node_id(), 0_u32..2).prop_map(|(node, session)| Change::ConnectClient { node, session }),
         14 => crate::points::any_change(),
         16 => storage::change(),
+        10 => crate::moves::any_change(any_vm(), node_id()),
         6 => crate::availability::any_change(any_vm(), node_id()),
         3 => (define(), crate::points::any_source())
             .prop_map(|(vm, source)| Change::DefineVmFrom { vm: Box::new(vm), job: crate::points::id(20), source, volumes: Vec::new() }),
@@ -83,6 +84,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             crate::availability::adapt(change, state);
             *by = Actor::Node(first);
         }
+        Change::Move(change) => crate::moves::adapt(change, by, state),
         _ => crate::points::adapt(change, by, state),
     }
 }

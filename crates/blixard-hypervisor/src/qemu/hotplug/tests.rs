@@ -41,8 +41,16 @@ impl PausedQemu {
     fn start(program: &Path, machine: &Machine, launch: &Launch) -> Self {
         let folder = tempfile::tempdir().unwrap();
         overlay::create(&folder.path().join(DISK_FILE), 1 << 20, None).unwrap();
-        let line =
-            command_line(machine, Backends { launch, firmware: None, volumes: "".as_ref(), has_open_timeout: false });
+        let line = command_line(
+            machine,
+            Backends {
+                launch,
+                firmware: None,
+                volumes: "".as_ref(),
+                has_open_timeout: false,
+                origin: Default::default(),
+            },
+        );
 
         let files = line.files.iter().map(|file| {
             let is_written = file.handing == FileAccess::ReadWrite;

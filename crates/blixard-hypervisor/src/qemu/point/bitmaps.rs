@@ -8,7 +8,7 @@ use std::io;
 use super::Source;
 use crate::point::{CHUNK_BYTES, Tracking};
 use crate::qmp::Session;
-use crate::qmp::commands::{Action, BlockDirtyBitmapRemove, QueryNamedBlockNodes};
+use crate::qmp::commands::{Action, BlockDirtyBitmapRemove, NamedNode, QueryNamedBlockNodes, Transaction};
 
 const PREFIX: &str = "blixard-";
 /// Finest range that a bitmap for a replica marks.
@@ -42,11 +42,10 @@ pub(super) fn plan(
 
     let mut actions = Vec::new();
     for source in sources {
-        let fine = source.bytes.div_ceil(BITS_MAX).next_power_of_two().clamp(GRANULARITY_BYTES_MIN, CHUNK_BYTES);
         let add = |name: String, is_recording: bool| Action::BlockDirtyBitmapAdd {
             node: source.node.clone(),
             name,
-            granularity: if *is_replica { fine } else { CHUNK_BYTES },
+            granularity: if *is_replica { fine_granularity(source.bytes) } else { CHUNK_BYTES },
             persistent: is_recording,
             disabled: !is_recording,
         };
@@ -63,6 +62,29 @@ pub(super) fn plan(
     Ok(actions)
 }
 
+fn fine_granularity(disk_bytes: u64) -> u64 {
+    disk_bytes.div_ceil(BITS_MAX).next_power_of_two().clamp(GRANULARITY_BYTES_MIN, CHUNK_BYTES)
+}
+
+/// Returns true unless the node is an image, which is read-only and may have bitmaps of its maker.
+fn is_own(node: &NamedNode) -> bool {
+    ["disk", "volume"].iter().any(|own| node.node_name.starts_with(own))
+}
+
+/// Begins the record for a replica that has the present content of all disks. QEMU has not opened them for writing yet,
+/// so it does not store this record.
+pub(in crate::qemu) fn begin(monitor: &mut Session, receiver: &str, mark: &str) -> io::Result<()> {
+    let add = |node: NamedNode| Action::BlockDirtyBitmapAdd {
+        granularity: fine_granularity(node.image.virtual_size),
+        node: node.node_name,
+        name: name_of(receiver, mark),
+        persistent: false,
+        disabled: false,
+    };
+    let actions = monitor.execute(&QueryNamedBlockNodes { flat: true })?.into_iter().filter(is_own).map(add).collect();
+    monitor.execute(&Transaction { actions }).map(drop)
+}
+
 /// Removes the selected bitmaps of all disks, and those that a killed QEMU has left unusable: a disk with one of them
 /// cannot grow.
 pub(in crate::qemu) fn remove(monitor: &mut Session, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
@@ -73,8 +95,7 @@ pub(in crate::qemu) fn remove(monitor: &mut Session, is_selected: impl Fn(&str) 
 fn remove_from(monitor: &mut Session, is_selected: impl Fn(&str, &str) -> bool) -> io::Result<Vec<(String, String)>> {
     let mut remaining = Vec::new();
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
-    // An image is read-only, and may have bitmaps of its maker.
-    for node in nodes.into_iter().filter(|node| ["disk", "volume"].iter().any(|own| node.node_name.starts_with(own))) {
+    for node in nodes.into_iter().filter(is_own) {
         for (name, is_unusable) in node.dirty_bitmaps.into_iter().filter_map(|it| Some((it.name?, it.inconsistent))) {
             if is_unusable || is_selected(&node.node_name, &name) {
                 monitor.execute(&BlockDirtyBitmapRemove { node: node.node_name.clone(), name })?;

@@ -8,9 +8,11 @@ use std::time::Duration;
 use super::super::QemuDriver;
 use super::stopped::{OpenDisk, create_if_missing, grow_to};
 use super::{Pieces, base_of};
+use crate::Migrator;
 use crate::disk::overlay;
 use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE, replace_file};
 use crate::launch::Launch;
+use crate::migration::{SavedGuest, has_arrived};
 use crate::point::{Piece, Place, StoredDisk};
 use crate::root::{rename, write_as_stopped};
 
@@ -33,6 +35,7 @@ impl QemuDriver {
             return Err(io::Error::other("its guest still runs"));
         }
         record_as_stopped(&folder, launch)?;
+        SavedGuest::discard(&folder)?;
 
         let (mut built, variables_file) = (Vec::new(), folder.path().join(VARIABLES_FILE));
         let replaced = self.build_disks(&folder, launch, pieces, &mut built).and_then(|variables| {
@@ -108,7 +111,11 @@ impl QemuDriver {
     }
 
     pub(in crate::qemu) fn promote_replica(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
-        grow_to(&self.root.stored(Place::Replicas, id)?, 0)?;
+        let replica = self.root.stored(Place::Replicas, id)?;
+        if !vm.is_some_and(|launch| has_arrived(&replica, launch)) {
+            self.abandon(id)?;
+            grow_to(&replica, 0)?;
+        }
         self.root.promote(id, vm)
     }
 }

@@ -16,7 +16,7 @@ use super::super::machine::{Machine, PluggedVolume};
 use super::{Sink, Source, bitmaps, export, variables_in_file, variables_piece};
 use crate::disk::overlay;
 use crate::driver::GuestError;
-use crate::folder::{FROZEN_FILE, Folder, POINT_FILE, POINT_SOCKET};
+use crate::folder::{FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
 use crate::nbd::Export;
 use crate::point::{CHUNK_BYTES, GuestActivity, Tracking};
 use crate::qmp::Session;
@@ -24,7 +24,7 @@ use crate::qmp::agent::{GuestFsfreezeFreeze, GuestFsfreezeThaw};
 use crate::qmp::block::{Backing, BlockNode, Cache, Discard, POINT_NODES, POINT_SLOTS, Storage, point_name};
 use crate::qmp::commands::{
     Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NbdServerStop, QueryFdsets, QueryNamedBlockNodes,
-    RemoveFd, Transaction,
+    QueryStatus, RemoveFd, Transaction,
 };
 use crate::spec::DiskFormat;
 
@@ -110,6 +110,10 @@ pub(super) fn take(
 ) -> Result<TakenPoint, GuestError> {
     if folder.guard().map_err(io::Error::other)?.is_some_and(|guard| guard.lazy) {
         return Err(io::Error::other("the guest still reads its image from other nodes").into());
+    }
+    // QEMU has closed the disks of such a guest.
+    if monitor(folder)?.execute(&QueryStatus {})?.status == "postmigrate" || folder.path().join(MEMORY_FILE).exists() {
+        return Err(io::Error::other("the guest is being moved or resumed").into());
     }
     let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
     let size_of = |name: &str| nodes.iter().find(|node| node.node_name == name).map(|node| node.image.virtual_size);

@@ -28,6 +28,7 @@ mod leadership;
 mod logins;
 mod logs;
 mod monitoring;
+mod moves;
 mod network;
 mod notifications;
 mod peers;

@@ -16,7 +16,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use blixard_core::ClientRole::{self, Admin, Operator, Viewer};
-use blixard_core::NodeId;
+use blixard_core::{NodeId, PlannedMove};
 use http::Method;
 use schemars::SchemaGenerator;
 
@@ -28,17 +28,18 @@ use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
 use super::state::Server;
 use super::{
     audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
-    events, guests, images, leadership, logins, logs, monitoring, network, notifications, peers, points, queue,
+    events, guests, images, leadership, logins, logs, monitoring, moves, network, notifications, peers, points, queue,
     rate_limits, reach, recovery, relays, replicas, restores, shares, tokens, vms, volumes, what_if,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
     AdjustedView, AuditView, BackupLine, BlobView, CatalogView, ChangeView, ClientView, ClusterView, CollectedView,
-    ComparedView, CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView,
-    DocumentShareView, DocumentView, EntryView, EventView, ExplainView, FailoverView, Fault, FaultKind, HistoryView,
-    ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, NodeCacheView, NodeSharesView,
-    NodeTransfersView, PathsView, PeerView, PingView, PointsView, ProgressView, PullView, RecipientView, RecoveryView,
-    RelayedView, ReplicaView, RotationView, TargetView, TokenView, VerificationView, VmView, VolumeView, WhatIfView,
+    ComparedView, CordonView, CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView,
+    DefinitionView, DocumentShareView, DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView, Fault,
+    FaultKind, HistoryView, ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView,
+    MovePlan, MoveView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
+    ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RotationView, TargetView, TokenView,
+    VerificationView, VmView, VolumeView, WhatIfView,
 };
 use blixard_transport::http::Caller;
 
@@ -808,6 +809,57 @@ fn table() -> Vec<Route> {
             what_if::show,
             "Show what the loss of nodes would do to their VMs.",
             json::<WhatIfView>,
+        ),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/move",
+            moves::begin,
+            "Move a VM to another node.",
+            json::<MovePlan>,
+        ),
+        route(Viewer, Method::GET, "/v1/vms/{name}/move", moves::show, "Show the move of a VM.", json::<MoveView>),
+        route(Operator, Method::DELETE, "/v1/vms/{name}/move", moves::cancel, "Cancel the move of a VM.", json::<()>),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/suspend",
+            vms::suspend,
+            "Save the memory of a guest, and end it. The next start continues it.",
+            json::<VmView>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/cluster/cordons",
+            moves::cordons,
+            "List the cordoned nodes, as the queried node knows them.",
+            json::<Vec<CordonView>>,
+        ),
+        route(Admin, Method::PUT, "/v1/nodes/{node}/cordon", moves::cordon, "Cordon or drain a node.", json::<()>),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/nodes/{node}/cordon",
+            moves::uncordon,
+            "End the cordon of a node.",
+            json::<()>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/nodes/{node}/drain",
+            moves::drain_plan,
+            "Show what a drain of a node has to move.",
+            json::<DrainView>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/cluster/rebalance",
+            moves::rebalancing,
+            "Plan moves that restore placement rules and even out the load.",
+            json::<Vec<PlannedMove>>,
         ),
         route(
             Viewer,

@@ -268,6 +268,9 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     view.network = address.map(|address| blixard_api::PrivateCardView::new(address, definition.card()));
     view.lans = definition.lan_cards().map(|(name, card)| blixard_api::LanCardView::new(vm.id, name, card)).collect();
 
+    view.moving_to = state.moves.active.get(&vm.id).map(|migration| migration.to);
+    view.is_suspended = state.moves.suspended.contains_key(&vm.id);
+
     let points = state.points_of(vm.id);
     (view.snapshots, view.jobs) =
         (points.snapshots.len(), points.jobs.iter().map(|job| job.task.to_string()).collect());

@@ -112,6 +112,14 @@ pub(super) async fn restart(
     changed(&server, change(&server, context, &name, |id| Change::RestartVm { id, timeout_ms }).await?)
 }
 
+pub(super) async fn suspend(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+) -> Result<Json<VmView>, Fault> {
+    changed(&server, change(&server, context, &name, |id| Change::Move(blixard_core::MoveChange::Suspend(id))).await?)
+}
+
 /// Changes a VM by the request of release 0.2.0.
 pub(super) async fn alter(
     State(server): State<Server>,

@@ -105,6 +105,38 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
   blixard vm clone db db-test
   blixard vm clone db db-test --snapshot before-upgrade")]
     Clone(super::snapshot::CloneArgs),
+    /// Move a VM with its disks, volumes and snapshots to another node. A running guest continues there.
+    #[command(after_help = "Examples:
+  blixard vm migrate web --to 2
+  blixard vm migrate web --dry-run      show the node, the expected pause and what ends
+  blixard vm migrate web --to 2 --cold  between hosts that differ too much
+
+Ctrl-C cancels the move, and the guest runs on where it is.")]
+    Migrate(super::migrate::MigrateArgs),
+    /// Save the memory of a running guest on its node, and end it.
+    #[command(after_help = "Examples:
+  blixard vm suspend web
+
+`blixard vm resume` continues the guest. `blixard vm stop` discards its memory.")]
+    Suspend {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        waiting: Waiting,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Continue a suspended guest.
+    #[command(after_help = "Examples:
+  blixard vm resume web")]
+    Resume {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        waiting: Waiting,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Continue a VM whose host is lost on the node of one of its replicas.
     #[command(after_help = "Examples:
   blixard vm failover db

@@ -9,6 +9,7 @@ mod explain;
 mod forward;
 mod log_reader;
 mod logs;
+pub(super) mod migrate;
 mod properties;
 mod released;
 pub(super) mod retry;
@@ -71,6 +72,24 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| {
                 failover.fail_over(client, &GroupName::Vm(vm.name.clone())).await?;
                 outcome(client, client.vm(&vm.name).await?, waiting.limit(), output).await
+            })
+            .await
+        }
+        Verb::Migrate(arguments) => node.ask(async |client| arguments.run(client).await).await,
+        Verb::Suspend { vm, waiting, output } => {
+            node.ask(async |client| {
+                let view = migrate::suspend(client, &vm.name, waiting).await?;
+                if waiting.limit().is_some() {
+                    output.show(&view, text::outcome, name_of)
+                } else {
+                    outcome(client, view, None, output).await
+                }
+            })
+            .await
+        }
+        Verb::Resume { vm, waiting, output } => {
+            node.ask(async |client| {
+                outcome(client, migrate::resume(client, &vm.name).await?, waiting.limit(), output).await
             })
             .await
         }

@@ -132,6 +132,13 @@ pub(super) struct Properties {
     /// Let such a restart lose at most this time of writes, from 1s to 24h. Default: 5m.
     #[arg(long, value_name = "TIME")]
     max_loss: Option<Rpo>,
+    /// Give the guest this CPU: host, cluster for the best one that all hosts have, or a model of QEMU such as EPYC-Rome.
+    /// With host, the default, it moves live only between equal processors.
+    #[arg(long, value_name = "MODEL")]
+    cpu: Option<blixard_core::CpuModel>,
+    /// Select what the guest does when its host shuts down: shutdown, or suspend to keep its memory. Default: shutdown.
+    #[arg(long, value_name = "ACTION")]
+    on_host_shutdown: Option<blixard_core::OnHostShutdown>,
     #[command(flatten)]
     cards: Cards,
     /// Refuse connections from other VMs, except those of --allow, until --isolate=off.
@@ -216,6 +223,8 @@ impl Edits<'_> {
         (definition.ha, definition.priority) =
             (flags.ha.unwrap_or(definition.ha), flags.priority.unwrap_or(definition.priority));
         definition.max_loss = flags.max_loss.or(definition.max_loss);
+        definition.cpu = flags.cpu.clone().or(definition.cpu.take());
+        definition.on_host_shutdown = flags.on_host_shutdown.unwrap_or(definition.on_host_shutdown);
         for volume in &flags.volumes {
             if !definition.volumes.contains(volume) {
                 definition.volumes.push(volume.clone());

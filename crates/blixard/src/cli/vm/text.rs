@@ -26,13 +26,19 @@ const IN_DETAILS: [&str; 14] = [
 
 /// Returns the word for the state of a VM: its phase, unless its node does not answer.
 pub(in crate::cli) fn state(view: &VmView) -> &str {
-    if view.unknown_since.is_some() { "unknown" } else { &view.phase }
+    match view.unknown_since {
+        Some(_) => "unknown",
+        None if view.options.is_suspended && view.phase == blixard_core::VmPhase::Stopped.word() => "suspended",
+        None => &view.phase,
+    }
 }
 
 /// Explains the state of a VM. For an unknown one, it begins with the phase and the age of the last report.
 fn reason(view: &VmView) -> Option<String> {
     let last_report = view.unknown_since.map(|at| format!("{} {} ago", view.phase, output::age(at)));
-    last_report.into_iter().chain(view.reason.clone()).reduce(|report, reason| format!("{report}; {reason}"))
+    let reason = view.reason.clone().filter(|_| state(view) != "suspended");
+    let moving = view.options.moving_to.map(|node| format!("moving to node {node}"));
+    last_report.into_iter().chain(reason).chain(moving).reduce(|report, reason| format!("{report}; {reason}"))
 }
 
 /// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
@@ -80,6 +86,7 @@ pub(in crate::cli) fn outcome(view: &VmView) -> String {
     match view.desired.power {
         Power::On => format!("vm {name} is running{place}\n{}", gap_note(view)),
         Power::Off if view.desired.run == 0 => format!("vm {name} is created{place} and was not started\n"),
+        Power::Off if view.options.is_suspended => format!("vm {name} is suspended{place}\n"),
         Power::Off => format!("vm {name} is stopped{place}\n"),
     }
 }

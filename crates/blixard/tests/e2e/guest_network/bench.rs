@@ -14,17 +14,17 @@ use crate::program::session::Session;
 use crate::program::{CommandResult, TIMEOUT};
 
 /// Address that the mock resolver has for every name.
-pub(super) const RESOLVED: &str = "203.0.113.77";
+pub(crate) const RESOLVED: &str = "203.0.113.77";
 
 /// Running guest, with its console.
-pub(super) struct Guest {
+pub(crate) struct Guest {
     console: Session,
-    pub(super) address: String,
+    pub(crate) address: String,
 }
 
 impl Guest {
     /// Creates VMs, each from its name and flags, and waits for their shells.
-    pub(super) fn start<const N: usize>(cluster: &Cluster, vms: [&str; N]) -> [Self; N] {
+    pub(crate) fn start<const N: usize>(cluster: &Cluster, vms: [&str; N]) -> [Self; N] {
         let (source, probe) = (cluster.env.write("probe.c", include_str!("probe.c")), cluster.env.path("probe"));
         assert!(Command::new("cc").args(["-static", "-s", &source, "-o"]).arg(&probe).status().unwrap().success());
         let files = [("bin/probe", &std::fs::read(probe).unwrap()[..]), ("etc/rc.local", b"probe serve &\n")];
@@ -35,15 +35,20 @@ impl Guest {
         vms.map(|vm| Self::open(cluster, vm.split(' ').next().unwrap(), 1))
     }
 
-    pub(super) fn open(cluster: &Cluster, name: &str, boots: usize) -> Self {
+    pub(crate) fn open(cluster: &Cluster, name: &str, boots: usize) -> Self {
         cluster.wait_for_boots(1, name, boots);
+        Self::attach(cluster, name)
+    }
+
+    /// Opens the console of a guest that has booted.
+    pub(crate) fn attach(cluster: &Cluster, name: &str) -> Self {
         let address = cluster.vm(1, name).unwrap()["options"]["network"]["address"].as_str().unwrap().to_owned();
         Self { console: cluster.console(1, name), address }
     }
 
     /// Returns the output of a shell command, with its errors.
     #[track_caller]
-    pub(super) fn run(&mut self, command: &str) -> String {
+    pub(crate) fn run(&mut self, command: &str) -> String {
         // A new console repeats the last output, so no marker is used twice.
         static COMMANDS: AtomicUsize = AtomicUsize::new(0);
         let marker = COMMANDS.fetch_add(1, Ordering::SeqCst).to_string();
@@ -51,7 +56,7 @@ impl Guest {
     }
 
     #[track_caller]
-    pub(super) fn says(&mut self, command: &str, expected: &str) {
+    pub(crate) fn says(&mut self, command: &str, expected: &str) {
         let output = self.run(command);
         assert!(output.contains(expected), "`{command}` has printed {output:?}, not {expected:?}");
     }
@@ -59,16 +64,16 @@ impl Guest {
 
 impl Cluster {
     /// Runs a command line through the first node.
-    pub(super) fn line(&self, line: &str) -> CommandResult {
+    pub(crate) fn line(&self, line: &str) -> CommandResult {
         self.run(1, &Vec::from_iter(line.split_whitespace()))
     }
 
-    pub(super) fn ip(&self, node: usize) -> IpAddr {
+    pub(crate) fn ip(&self, node: usize) -> IpAddr {
         self.address(node).parse::<SocketAddr>().unwrap().ip()
     }
 
     /// Returns the process of a node's router.
-    pub(super) fn router(&self, node: usize) -> Option<Pid> {
+    pub(crate) fn router(&self, node: usize) -> Option<Pid> {
         let folder = self.data_dir(node).join("router");
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
         let found = processes.filter(|it| std::fs::read_link(it.path().join("cwd")).is_ok_and(|cwd| cwd == folder));
@@ -77,14 +82,14 @@ impl Cluster {
 }
 
 /// Connects to `probe serve`. Returns the stream, and the address that the guest sees.
-pub(super) fn connect(address: SocketAddr) -> std::io::Result<(TcpStream, String)> {
+pub(crate) fn connect(address: SocketAddr) -> std::io::Result<(TcpStream, String)> {
     let (stream, mut line) = (TcpStream::connect_timeout(&address, TIMEOUT / 30)?, String::new());
     stream.set_read_timeout(Some(TIMEOUT))?;
     BufReader::new(&stream).read_line(&mut line)?;
     Ok((stream, line.trim().to_owned()))
 }
 
-pub(super) fn echoes(mut stream: &TcpStream) -> bool {
+pub(crate) fn echoes(mut stream: &TcpStream) -> bool {
     let mut answer = [0; 4];
     stream.write_all(b"echo").and_then(|()| stream.read_exact(&mut answer)).is_ok() && answer == *b"echo"
 }
@@ -92,7 +97,7 @@ pub(super) fn echoes(mut stream: &TcpStream) -> bool {
 /// Serves on all addresses of the calling thread's host. Returns the number of its clients so far.
 ///
 /// TCP port 9000 counts the bytes up to the client's end, and answers only then. UDP port 9000 echoes. Port 53 resolves.
-pub(super) fn serve_outside() -> Arc<AtomicUsize> {
+pub(crate) fn serve_outside() -> Arc<AtomicUsize> {
     let (tcp, clients) = (TcpListener::bind("[::]:9000").unwrap(), Arc::new(AtomicUsize::new(0)));
     let counted = clients.clone();
     std::thread::spawn(move || {

@@ -1,6 +1,6 @@
 //! Real guests in the private network, on hosts of a lab.
 
-mod bench;
+pub(crate) mod bench;
 mod lan;
 mod laptop;
 

@@ -1,0 +1,278 @@
+//! Records of moves, cordons and suspended guests, from feature level 3 on. `move_plan/` has the decisions.
+//!
+//! ```text
+//!                       live: Commit
+//!          +-------------------------------------------------------+
+//!   Begin  |       ShutDown            Stopped           Commit    v       Arrived
+//! -------> copying --------> stopping ---------> stopped --------> committed --------> (nothing)
+//! ```
+//!
+//! The new node drives a move. `Cancel` ends it before `Commit`, and the log decides between the two. So a guest that has
+//! been paused for a move continues only when its node has applied one of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{DiskId, NodeId, Placement, PointId, UnixMs, VmId, VmName};
+
+/// Moves, and what they depend on.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Moves {
+    /// Moves in progress.
+    pub active: BTreeMap<VmId, Migration>,
+    /// Last move of each VM that has ended.
+    pub ended: BTreeMap<VmId, EndedMove>,
+    /// Files that moves have left on old nodes, by the id of the move.
+    pub departures: BTreeMap<PointId, Departure>,
+    /// VMs whose next start continues a saved guest, each with the run of that guest.
+    pub suspended: BTreeMap<VmId, u64>,
+    /// Nodes that get no more VMs and replicas.
+    pub cordons: BTreeMap<NodeId, Cordon>,
+    /// Hypervisors of the nodes that have reported one.
+    pub hypervisors: BTreeMap<NodeId, Hypervisor>,
+}
+
+/// Move of a VM to another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Migration {
+    /// Random id, which is also that of the promotion of its disks.
+    pub id: PointId,
+    /// Placement that it ends.
+    pub from: Placement,
+    /// The new node.
+    pub to: NodeId,
+    /// True if the guest continues with its memory.
+    pub is_live: bool,
+    /// Its stage.
+    pub stage: MoveStage,
+}
+
+/// Stage of a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MoveStage {
+    /// The new node copies the disks, and then the memory of a live move.
+    Copying,
+    /// The old node shuts the guest down.
+    Stopping,
+    /// No guest runs, and the old node starts none.
+    Stopped,
+    /// The VM is placed on the new node, which takes it over.
+    Committed,
+}
+
+/// Result of a move.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct EndedMove {
+    /// Id of the move.
+    pub id: PointId,
+    /// The old node.
+    pub from: NodeId,
+    /// The new node.
+    pub to: NodeId,
+    /// Time for which a live move has paused the guest, if it was measured.
+    pub pause_ms: Option<u64>,
+    /// Reason why it was cancelled.
+    pub failure: Option<String>,
+}
+
+/// Files of a VM on the node that it has left. That node turns them into a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Departure {
+    /// The VM, which may have been deleted since.
+    pub vm: VmId,
+    /// Its old placement.
+    pub at: Placement,
+    /// The disks that have moved.
+    pub disks: Vec<DiskId>,
+    /// Mark and instant of the point that both nodes have of them.
+    pub point: Option<(PointId, UnixMs)>,
+}
+
+/// Node that gets no more VMs and replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Cordon {
+    /// Present if the leader also moves everything away.
+    pub drain: Option<Drain>,
+}
+
+/// Order to empty a node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Drain {
+    /// True if guests that cannot move live are shut down for their move.
+    pub allows_cold: bool,
+    /// Number of cancelled moves of each VM, and the last reason.
+    pub failures: BTreeMap<VmId, (u8, String)>,
+    /// New nodes of the volumes that no VM has.
+    pub volumes: BTreeMap<DiskId, NodeId>,
+}
+
+/// What the hypervisor of a node can run.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Hypervisor {
+    /// `kvm`, `tcg` or `fake`.
+    pub accelerator: String,
+    /// First two numbers of QEMU's version.
+    pub version: String,
+    /// Name of the host's processor, with its family, model and stepping.
+    pub processor: String,
+    /// QEMU's machine types for guests, the newest PC first.
+    pub machine_types: Vec<String>,
+    /// Named CPU models that guests can have.
+    pub cpu_models: BTreeSet<String>,
+}
+
+/// Request, decision or report about moves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MoveChange {
+    /// Begins a move, and reserves room on its new node.
+    Begin(VmId, Migration),
+    /// Takes the move with this id one step further.
+    Step(VmId, PointId, MoveStep),
+    /// Reports that the old node of this move has turned its files into a replica.
+    Vacated(PointId),
+    /// Saves the memory of a running guest, and ends it.
+    Suspend(VmId),
+    /// Reports why the guest of this run could not be saved. The VM should run again.
+    NotSuspended(VmId, u64, String),
+    /// Keeps new VMs and replicas off a node, and ends its drain.
+    Cordon(NodeId),
+    /// Cordons a node, and has the leader empty it. True allows cold moves.
+    Drain(NodeId, bool),
+    /// Ends the cordon of a node.
+    Uncordon(NodeId),
+    /// Chooses the new node for a volume of a node that is being drained.
+    SendVolume(DiskId, NodeId),
+    /// Reports the hypervisor of a node.
+    ReportHypervisor(NodeId, Hypervisor),
+}
+
+/// Step of a move.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MoveStep {
+    /// Ends a move that is not committed, for this reason.
+    Cancel(String),
+    /// The new node of a cold move lacks only the last writes.
+    ShutDown,
+    /// The guest on the old node has ended.
+    Stopped,
+    /// Places the VM on the new node, which has all that the guest has written.
+    Commit {
+        /// The disks that it has.
+        disks: Vec<DiskId>,
+        /// Mark and instant of their point.
+        point: Option<(PointId, UnixMs)>,
+    },
+    /// The new node has taken the VM over, after a pause of this many milliseconds.
+    Arrived(Option<u64>),
+}
+
+/// Event about a move, a cordon or a suspended guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MoveEvent {
+    /// Node on which it happened.
+    pub node: NodeId,
+    /// VM that it is about.
+    pub vm: Option<VmName>,
+    /// Its kind.
+    pub what: MoveEventKind,
+}
+
+/// Kind of a [`MoveEvent`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MoveEventKind {
+    /// A move to this node has begun. True for a live one.
+    Began(NodeId, bool),
+    /// A VM has come from this node, after a pause of this many milliseconds.
+    Moved(NodeId, Option<u64>),
+    /// A move was cancelled, for this reason.
+    Cancelled(String),
+    /// A guest is to be saved.
+    Suspending,
+    /// A guest could not be saved, for this reason.
+    NotSuspended(String),
+    /// A node gets no more VMs.
+    Cordoned,
+    /// A node is being emptied.
+    Draining,
+    /// A node gets VMs again.
+    Uncordoned,
+}
+
+impl Migration {
+    /// Describes a new move.
+    pub fn new(id: PointId, from: Placement, to: NodeId, is_live: bool) -> Self {
+        Self { id, from, to, is_live, stage: MoveStage::Copying }
+    }
+
+    /// Returns true once the VM is placed on the new node.
+    pub fn is_committed(&self) -> bool {
+        self.stage == MoveStage::Committed
+    }
+}
+
+impl Moves {
+    /// Returns the VMs for which a node has reserved room.
+    pub(crate) fn arrivals(&self) -> impl Iterator<Item = (VmId, &Migration)> {
+        self.active.iter().filter(|(_, it)| !it.is_committed()).map(|(vm, it)| (*vm, it))
+    }
+
+    /// Returns the drain of a node.
+    pub fn drain_of(&self, node: NodeId) -> Option<&Drain> {
+        self.cordons.get(&node)?.drain.as_ref()
+    }
+}
+
+impl MoveEvent {
+    pub(crate) fn name(&self) -> &'static str {
+        match self.what {
+            MoveEventKind::Began(..) => "move begun",
+            MoveEventKind::Moved(..) => "vm moved",
+            MoveEventKind::Cancelled(_) => "move cancelled",
+            MoveEventKind::Suspending => "suspend ordered",
+            MoveEventKind::NotSuspended(_) => "suspend failed",
+            MoveEventKind::Cordoned => "node cordoned",
+            MoveEventKind::Draining => "drain begun",
+            MoveEventKind::Uncordoned => "node uncordoned",
+        }
+    }
+}
+
+impl fmt::Display for MoveEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (node, vm) = (self.node, self.vm.as_ref().map_or("", VmName::as_str));
+        match &self.what {
+            MoveEventKind::Began(to, true) => write!(f, "VM {vm} moves live from node {node} to node {to}"),
+            MoveEventKind::Began(to, false) => write!(f, "VM {vm} moves from node {node} to node {to}"),
+            MoveEventKind::Moved(from, pause_ms) => {
+                write!(f, "VM {vm} has moved from node {from} to node {node}")?;
+                pause_ms.map_or(Ok(()), |ms| write!(f, ", with a pause of {ms} ms"))
+            }
+            MoveEventKind::Cancelled(reason) => write!(f, "VM {vm} stays on node {node}: {reason}"),
+            MoveEventKind::Suspending => write!(f, "VM {vm} is to be suspended"),
+            MoveEventKind::NotSuspended(reason) => write!(f, "VM {vm} could not be suspended: {reason}"),
+            MoveEventKind::Cordoned => write!(f, "node {node} gets no more VMs"),
+            MoveEventKind::Draining => write!(f, "node {node} is being drained"),
+            MoveEventKind::Uncordoned => write!(f, "node {node} gets VMs again"),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The guard's part in moves: it ends a switchover that the node does not finish, and saves and loads suspended guests.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::{Duration, Instant};
+
+use super::lease::LeaseThread;
+use crate::folder::{Folder, MEMORY_FILE, Origin};
+use crate::migration::SavedGuest;
+use crate::qmp::Monitor;
+
+/// Longest pause of a guest whose node prepares the switchover.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a hypervisor that loads a guest is asked for its state.
+const LOAD_POLL: Duration = Duration::from_millis(20);
+
+/// Parts of the guard that a migration acts on.
+pub(super) struct Parts<'a> {
+    pub(super) folder: &'a Folder,
+    pub(super) monitor: &'a mut Monitor,
+    pub(super) lease: &'a LeaseThread,
+}
+
+pub(super) struct Migration {
+    epoch: u64,
+    /// True while the lease thread must not resume the guest.
+    is_held: bool,
+    is_loading: bool,
+    /// File that the hypervisor writes.
+    saving: Option<File>,
+    pub(super) is_saved: bool,
+    cancel_at: Option<Instant>,
+    ask_at: Option<Instant>,
+}
+
+impl Migration {
+    pub(super) fn new(epoch: u64, origin: Origin) -> Self {
+        let (is_held, is_loading) = (origin != Origin::Boot, matches!(origin, Origin::File(_)));
+        Self { epoch, is_held, is_loading, saving: None, is_saved: false, cancel_at: None, ask_at: None }
+    }
+
+    /// Carries out the node's order to hold the guest, or to let it go. Returns false if it cannot.
+    pub(super) fn hold(&mut self, is_held: bool, lease: &LeaseThread) -> bool {
+        if self.is_loading || self.saving.is_some() || self.is_saved {
+            return !is_held;
+        }
+        self.is_held = is_held;
+        lease.hold(is_held)
+    }
+
+    /// Begins to save the guest, unless that is in progress or done.
+    pub(super) fn save(&mut self, parts: Parts<'_>) -> Result<(), String> {
+        if self.saving.is_some() || self.is_saved {
+            return Ok(());
+        }
+        if self.is_held {
+            return Err("the guest is being moved or resumed".to_owned());
+        }
+
+        let mut options = OpenOptions::new();
+        let file =
+            options.create(true).write(true).truncate(true).mode(0o600).open(parts.folder.path().join(MEMORY_FILE));
+        let file = file.map_err(|error| format!("create {MEMORY_FILE}: {error}"))?;
+        self.is_held = true;
+        let begun = parts.lease.hold(true).then(|| parts.monitor.save(file.as_fd()));
+        self.saving = Some(file);
+        let failure = begun.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())).err();
+        failure.and_then(|error| self.give_up(error.to_string(), parts)).map_or(Ok(()), Err)
+    }
+
+    /// Lets a guest continue that could not be saved. Returns the reason, unless it was not being saved.
+    pub(super) fn give_up(&mut self, reason: String, parts: Parts<'_>) -> Option<String> {
+        self.saving.take()?;
+        // The next launch deletes what remains.
+        let _ = SavedGuest::discard(parts.folder);
+        self.hold(false, parts.lease);
+        Some(reason)
+    }
+
+    /// Handles a new status of a migration. Returns the reason if the guest could not be saved.
+    pub(super) fn changed(&mut self, status: &str, parts: Parts<'_>) -> Option<String> {
+        match status {
+            "pre-switchover" => self.cancel_at = Some(Instant::now() + SWITCHOVER_TIMEOUT),
+            "completed" => {
+                self.cancel_at = None;
+                match self.saving.as_ref()?.sync_all().and_then(|()| SavedGuest::write(parts.folder, self.epoch)) {
+                    Ok(()) => (self.saving, self.is_saved) = (None, true),
+                    Err(error) => return self.give_up(format!("write {MEMORY_FILE}: {error}"), parts),
+                }
+                parts.monitor.quit();
+            }
+            "failed" | "cancelled" => {
+                self.cancel_at = None;
+                return self.give_up("QEMU could not write its memory; the host's disk may be full".to_owned(), parts);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Handles the run state of a guest that does not execute. Returns true if a migration is the cause.
+    pub(super) fn explains(&mut self, status: &str, parts: Parts<'_>) -> bool {
+        let is_cause = self.is_held || ["inmigrate", "finish-migrate", "postmigrate"].contains(&status);
+        if self.is_loading {
+            self.is_loading = status == "inmigrate" || SavedGuest::discard(parts.folder).is_err();
+            self.ask_at = self.is_loading.then(|| Instant::now() + LOAD_POLL);
+            self.hold(false, parts.lease);
+        }
+        is_cause
+    }
+
+    pub(super) fn next(&self) -> Option<Instant> {
+        self.cancel_at.into_iter().chain(self.ask_at).min()
+    }
+
+    pub(super) fn run_due_steps(&mut self, now: Instant, monitor: &mut Monitor) {
+        if self.cancel_at.take_if(|at| now >= *at).is_some() {
+            monitor.cancel_migration();
+        }
+        if self.ask_at.take_if(|at| now >= *at).is_some() {
+            monitor.ask_status();
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Carries out the orders of the node, and the signal of a host that shuts down.
+
+use std::time::{Duration, Instant};
+
+use super::Supervisor;
+use crate::folder::{Folder, GuardRecord};
+use crate::guard::control::{GuardResponse, Order};
+use crate::guard::migration::Parts;
+use crate::guard::orders::Orders;
+
+/// Timeout for guests when the host shuts down. It is shorter than the 90 s after which systemd kills all processes by
+/// default. Other init systems and settings leave less time.
+const HOST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Supervisor<'_> {
+    pub(super) fn read_orders(&mut self, index: usize) {
+        let Supervisor { control, orders, record, folder, monitor, lease, has_pause_monitor, migration, .. } = self;
+        control.serve(index, |order| {
+            match order {
+                Order::Stop { timeout_ms } => apply_stop(orders, record, folder, Duration::from_millis(timeout_ms)),
+                Order::Kill => orders.kill(),
+                Order::Enforce { .. } if !*has_pause_monitor => {
+                    return GuardResponse::Refused("an earlier release has started the guest".to_owned());
+                }
+                Order::Enforce { epoch, terms } => {
+                    if epoch != record.epoch || !lease.enforce(terms) {
+                        return GuardResponse::Refused("no lease covers the guest".to_owned());
+                    }
+                }
+                Order::Release { number } => lease.release(number),
+                Order::Hold { is_held } => {
+                    if !migration.hold(is_held, lease) {
+                        return GuardResponse::Refused("the guest is being suspended or resumed".to_owned());
+                    }
+                }
+                Order::Suspend => {
+                    if record.unsuspended.take().is_some() {
+                        let _ = folder.write_guard(record);
+                    }
+                    if let Err(detail) = migration.save(Parts { folder, monitor, lease }) {
+                        return GuardResponse::Refused(detail);
+                    }
+                }
+                Order::Settle => {
+                    // Cleared before the answer, so that the driver then reads the result of this attempt only.
+                    if record.unsettled.take().is_some() || !record.lazy {
+                        let _ = folder.write_guard(record);
+                    }
+                    if let Err(detail) = monitor.settle() {
+                        return GuardResponse::Refused(detail);
+                    }
+                }
+            }
+            GuardResponse::Accepted
+        });
+    }
+
+    pub(super) fn end_with_host(&mut self) {
+        self.is_host_ending = true;
+        let parts = Parts { folder: self.folder, monitor: &mut self.monitor, lease: &self.lease };
+        let may_suspend = self.suspends_with_host && self.record.ready && !self.record.stopping;
+        if !may_suspend || self.migration.save(parts).is_err() {
+            apply_stop(&mut self.orders, &mut self.record, self.folder, HOST_SHUTDOWN_TIMEOUT);
+        }
+    }
+
+    /// Records why the guest could not be saved. If the host is waiting for that, the guest shuts down instead.
+    pub(super) fn record_unsuspended(&mut self, failure: Option<String>) {
+        if failure.is_none() {
+            return;
+        }
+        self.record.unsuspended = failure;
+        // Without the record, the driver waits for its time limit.
+        let _ = self.folder.write_guard(&self.record);
+        if self.is_host_ending {
+            apply_stop(&mut self.orders, &mut self.record, self.folder, HOST_SHUTDOWN_TIMEOUT);
+        }
+    }
+}
+
+fn apply_stop(orders: &mut Orders, record: &mut GuardRecord, folder: &Folder, timeout: Duration) {
+    if orders.stop(Instant::now(), timeout) {
+        record.stopping = true;
+        // The record is only displayed; the order is valid without it.
+        let _ = folder.write_guard(record);
+    }
+}

@@ -1,0 +1,148 @@
+//! Descriptions of a guest that moves to another host or into a file, and the marks in its folder.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::folder::{
+    ARRIVAL_FILE, DEPARTURE_FILE, Folder, MACHINE_FILE, MEMORY_FILE, SAVED_FILE, SEED_FILE, read_record, remove_file,
+    write_record,
+};
+use crate::{Launch, Place};
+
+/// Progress of a guest that is being sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Departure {
+    /// True once so little is left that the hypervisor has paused the guest.
+    pub is_paused: bool,
+    /// Size of the memory.
+    pub total_bytes: u64,
+    /// Memory that this pass still has to send.
+    pub remaining_bytes: u64,
+    /// Bytes that were sent.
+    pub sent_bytes: u64,
+    /// Number of the pass over the memory, from 1.
+    pub pass: u64,
+    /// Rate at which the guest changes its memory.
+    pub dirty_bytes_per_s: u64,
+    /// Share of its time for which the guest is being stopped, in percent.
+    pub throttle_percent: u64,
+}
+
+/// All that another hypervisor needs to continue a guest, apart from its disks and its memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GuestDescription {
+    /// Its run.
+    pub run: u64,
+    /// True if it has a card of the router, whose features differ from those of the user-mode network.
+    pub has_tap: bool,
+    pub(crate) restarts: u32,
+    pub(crate) since_ms: Option<u64>,
+    pub(crate) vcpus: u32,
+    pub(crate) memory_mib: u64,
+    /// Size of its own disk, if it has one; 0 for the size of the image.
+    pub(crate) disk_bytes: Option<u64>,
+    /// The machine record.
+    pub(crate) machine: Value,
+    /// The seed disk in base64. The VM's definition may have changed since it was made.
+    pub(crate) seed: Option<String>,
+}
+
+/// Record of a guest whose memory is in [`MEMORY_FILE`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedGuest {
+    epoch: u64,
+    guest: GuestDescription,
+}
+
+impl GuestDescription {
+    /// Describes the last run in a folder.
+    pub(crate) fn read(folder: &Folder) -> io::Result<Self> {
+        let launch = folder.launch().map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
+        let (plan, guard) = (folder.plan().map_err(io::Error::other)?, folder.guard().map_err(io::Error::other)?);
+        let seed = folder.path().join(SEED_FILE);
+        Ok(Self {
+            run: launch.run,
+            has_tap: plan.is_some_and(|plan| plan.router.is_some()),
+            restarts: launch.restarts,
+            since_ms: guard.map(|guard| guard.since_ms),
+            vcpus: launch.vcpus,
+            memory_mib: launch.memory_mib,
+            disk_bytes: launch.disks.first().map(|disk| disk.bytes.unwrap_or(0)),
+            machine: read_record(&folder.path().join(MACHINE_FILE))?.unwrap_or_default(),
+            seed: seed.exists().then(|| fs::read(seed)).transpose()?.map(|image| BASE64.encode(&image)),
+        })
+    }
+
+    /// Returns a launch with the sizes that the guest has.
+    pub(crate) fn adapt(&self, launch: &Launch) -> Launch {
+        let mut launch = Launch { vcpus: self.vcpus, memory_mib: self.memory_mib, ..launch.clone() };
+        launch.disks.retain(|_| self.disk_bytes.is_some());
+        launch.disks.iter_mut().for_each(|disk| disk.bytes = self.disk_bytes.filter(|bytes| *bytes > 0));
+        launch
+    }
+}
+
+impl SavedGuest {
+    /// Records that the memory in a folder is complete.
+    pub(crate) fn write(folder: &Folder, epoch: u64) -> io::Result<()> {
+        let guest = GuestDescription { since_ms: None, ..GuestDescription::read(folder)? };
+        write_record(&folder.path().join(SAVED_FILE), &Self { epoch, guest })
+    }
+
+    /// Returns the guest that a launch has to continue, and deletes one that it does not.
+    ///
+    /// A guest that was saved with its host belongs to the same start of its run. It gets one attempt.
+    pub(crate) fn for_launch(folder: &Folder, launch: &Launch) -> io::Result<Option<GuestDescription>> {
+        let saved: Option<Self> = read_record(&folder.path().join(SAVED_FILE)).ok().flatten();
+        let was_tried = || folder.last_exit().is_some_and(|exit| !exit.reason().is_intended());
+        let is_wanted = |saved: &Self| match launch.resumes_run {
+            Some(run) => saved.guest.run == run,
+            None => (saved.guest.run, saved.guest.restarts) == (launch.run, launch.restarts) && !was_tried(),
+        };
+        match saved.filter(|saved| saved.epoch == launch.epoch && is_wanted(saved)) {
+            Some(saved) => Ok(Some(saved.guest)),
+            None if launch.resumes_run.is_some() => Ok(None),
+            None => Self::discard(folder).map(|()| None),
+        }
+    }
+
+    /// Deletes the saved guest durably. It must not continue once its disks may have changed.
+    pub(crate) fn discard(folder: &Folder) -> io::Result<()> {
+        if remove_file(&folder.path().join(SAVED_FILE))? {
+            fs::File::open(folder.path())?.sync_all()?;
+        }
+        remove_file(&folder.path().join(MEMORY_FILE)).map(drop)
+    }
+}
+
+/// Returns true if a folder has the guest that a launch receives.
+pub(crate) fn has_arrived(folder: &Folder, launch: &Launch) -> bool {
+    launch.arrival.is_some() && fs::read_to_string(folder.path().join(ARRIVAL_FILE)).ok() == launch.arrival
+}
+
+/// Implements [`Migrator::unfinished`](crate::Migrator::unfinished) for the root folder of a driver.
+pub(crate) fn unfinished(root: &Path) -> io::Result<Vec<String>> {
+    let replicas = fs::read_dir(Place::Replicas.folder(root)).into_iter().flatten().flatten();
+    let arriving = replicas.filter(|entry| entry.path().join(ARRIVAL_FILE).exists());
+    let is_marked =
+        |entry: &fs::DirEntry| [DEPARTURE_FILE, MEMORY_FILE].iter().any(|file| entry.path().join(file).exists());
+    let all = fs::read_dir(root)?.flatten().filter(is_marked).chain(arriving);
+    Ok(all.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+/// Deletes what an arrival has added to the folder of a replica. Its guard has ended.
+pub(crate) fn clear_arrival(folder: &Folder) -> io::Result<()> {
+    if !folder.path().join(crate::folder::DISK_FILE).exists() {
+        return fs::remove_dir_all(folder.path());
+    }
+    remove_file(&folder.path().join(SEED_FILE))?;
+    folder.clear_run()
+}
