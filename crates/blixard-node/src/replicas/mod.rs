@@ -10,10 +10,12 @@
 //! salvage.rs   saves the disks that a failover has left behind
 //! moves/       moves VMs between nodes, by way of a replica
 //! files.rs     records and journals of replicas
-//! wire.rs      the protocol between the two nodes
+//! wire.rs      the messages between the two nodes
+//! flow.rs      the streams of long answers
 //! ```
 
 mod files;
+mod flow;
 mod moves;
 mod pull;
 mod salvage;
@@ -45,7 +47,8 @@ use crate::login_authority;
 use crate::points::{PointWorker, driver_error};
 use crate::transfers::Transfers;
 use files::{Record, ReplicaFiles};
-use wire::{Link, PointInfo, Request, Status};
+use flow::Link;
+use wire::{PointInfo, Request, Status};
 
 /// Replicas of one node that get a whole disk at a time, and those that get changes. More would only share the same disk
 /// and link.
@@ -354,7 +357,8 @@ impl Replicas {
     }
 
     fn link(&self, peer: EndpointId, progress: Progress) -> Link {
-        Link { runtime: tasks::bulk(), limits: self.inner.transfers.limits().clone(), peer, progress }
+        let round_trip = self.inner.transport.round_trips().get(&peer).copied().unwrap_or_default();
+        Link { runtime: tasks::bulk(), limits: self.inner.transfers.limits().clone(), peer, round_trip, progress }
     }
 
     async fn connect(&self, node: NodeId) -> io::Result<(EndpointId, Connection)> {

@@ -14,7 +14,8 @@ use blixard_transport::Connection;
 use tokio_util::sync::CancellationToken;
 
 use super::files::{JournalHead, content_until_next_disk};
-use super::wire::{self, ChunkHash, Held, Incoming, Link, News, PointInfo, Request};
+use super::flow::{Incoming, Link};
+use super::wire::{self, ChunkHash, Held, News, PointInfo, Request};
 use super::{Replicas, ids_of};
 use crate::points::{RESERVE_BYTES, check_space, driver_error, random_id};
 
@@ -361,7 +362,7 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn ask<T: serde::de::DeserializeOwned>(&self, request: &Request) -> io::Result<(T, Incoming)> {
         let (answer, send, recv) = self.link.wait(wire::ask(&self.connection, request))??;
-        Ok((answer, Incoming::new(self.link.clone(), send, recv)))
+        Ok((answer, Incoming::new(self.link.clone(), self.connection.clone(), send, recv)))
     }
 
     pub(super) fn fetch(

@@ -17,7 +17,8 @@ use blixard_runtime::{clock, tasks};
 use blixard_transport::{Connection, RecvStream, SendStream};
 use tokio::task::JoinSet;
 
-use super::wire::{self, ChunkHash, Held, News, Outgoing, PointInfo, Request, Status};
+use super::flow::{Channels, Outgoing};
+use super::wire::{self, ChunkHash, Held, News, PointInfo, Request, Status};
 use super::{Inner, Replicas, ids_of};
 use crate::login_authority;
 use crate::points::{SCRATCH_RESERVE_BYTES, check_space, driver_error, random_id, receivers_of, replica_receiver};
@@ -91,18 +92,25 @@ impl Replicas {
 
     pub(super) async fn serve(self, connection: Connection) {
         let (peer, mut requests) = (EndpointId(*connection.remote_id().as_bytes()), JoinSet::new());
+        let channels = Channels::default();
         while let Ok((send, recv)) = connection.accept_bi().await {
             while requests.try_join_next().is_some() {}
-            let replicas = self.clone();
+            let (replicas, channels) = (self.clone(), channels.clone());
             requests.spawn(async move {
-                if let Err(error) = replicas.answer(peer, send, recv).await {
+                if let Err(error) = replicas.answer(peer, send, recv, channels).await {
                     tracing::debug!(peer = %peer.short(), %error, "a request for a replica has failed");
                 }
             });
         }
     }
 
-    async fn answer(&self, peer: EndpointId, mut send: SendStream, mut recv: RecvStream) -> io::Result<()> {
+    async fn answer(
+        &self,
+        peer: EndpointId,
+        mut send: SendStream,
+        mut recv: RecvStream,
+        channels: Channels,
+    ) -> io::Result<()> {
         let request = tokio::time::timeout(REQUEST_TIMEOUT, wire::receive(&mut recv)).await??;
         let node = self.inner.raft.read(|state| state.node_of(&peer).map(|node| node.id));
         let node = node.ok_or_else(|| io::Error::other("the peer is not a member"))?;
@@ -117,20 +125,24 @@ impl Replicas {
                 self.note_refresh(group, node);
                 wire::answer(Ok(()))
             }
+            Request::Channel { of, number } => {
+                channels.offer(of, number, send);
+                return Ok(());
+            }
             Request::Hardware { vm } => wire::answer(self.own_hardware(vm).await.as_ref()),
             Request::Arrival { vm } => wire::answer(Ok(self.own_progress(vm))),
             Request::Guest { vm, id } => wire::answer(self.describe_for(vm, id, node).await.as_ref()),
             Request::Memory { vm, id, guest } => {
-                return self.send_memory((vm, id, *guest), (node, peer), (send, recv)).await;
+                return self.send_memory((vm, id, *guest), (node, peer), (send, recv, channels)).await;
             }
             Request::Departure { vm, id } => wire::answer(self.departure(vm, id, node).await.as_ref()),
             Request::Complete { vm, id } => wire::answer(self.complete(vm, id, node).await.as_ref()),
             Request::Objects { vm, objects } => match self.folder_for(vm, node) {
-                Ok(folder) => return self.send_objects(&folder, objects, peer, (send, recv)).await,
+                Ok(folder) => return self.send_objects(&folder, objects, peer, (send, recv, channels)).await,
                 Err(error) => wire::answer::<()>(Err(&error)),
             },
             Request::Point { group, disks, held } => match own_group(group) {
-                Ok(_) => return self.send_point(group, node, (disks, held), peer, (send, recv)).await,
+                Ok(_) => return self.send_point(group, node, (disks, held), peer, (send, recv, channels)).await,
                 Err(error) => wire::answer::<()>(Err(&error)),
             },
         };
@@ -186,11 +198,11 @@ impl Replicas {
         folder: &Path,
         objects: Vec<Object>,
         peer: EndpointId,
-        (mut send, recv): (SendStream, RecvStream),
+        (mut send, recv, channels): (SendStream, RecvStream, Channels),
     ) -> io::Result<()> {
         send.write_all(&wire::answer(Ok(()))?).await.map_err(wire::lost)?;
         let store = VmStore::of_snapshots(folder);
-        let mut outgoing = Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv);
+        let mut outgoing = Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv, channels);
         tasks::blocking(move || {
             for object in objects {
                 let stored = store.stored(object);
@@ -208,7 +220,7 @@ impl Replicas {
         node: NodeId,
         (disks, held): (Vec<DiskId>, BTreeMap<DiskId, Held>),
         peer: EndpointId,
-        (mut send, recv): (SendStream, RecvStream),
+        (mut send, recv, channels): (SendStream, RecvStream, Channels),
     ) -> io::Result<()> {
         let turn = self.with_receiver(id, node, |receiver| receiver.turn.clone()).lock_owned().await;
         let planned = self.plan_point(id, node, &disks, held).await;
@@ -217,7 +229,7 @@ impl Replicas {
         let (planned, replicas) = (planned?, self.clone());
         let progress = self.interruption(&planned);
         self.with_receiver(id, node, |receiver| receiver.progress = Some(progress.clone()));
-        let mut outgoing = Outgoing::new(self.link(peer, progress.clone()), send, recv);
+        let mut outgoing = Outgoing::new(self.link(peer, progress.clone()), send, recv, channels);
         tasks::blocking(move || {
             let _turn = turn;
             let read = replicas.read_point(&planned, &progress, &mut outgoing);

@@ -63,7 +63,9 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
     );
     let fill = format!("{FILL_MEMORY}; {fill_disk} 2>/dev/null; sync");
     cluster.ask(1, &["run", "tiny", "--name", VM, "--memory", &memory, "--disk", &disk, "--", &fill])?;
-    let plain = plain::Hosts::new(&lab, hosts, cluster.dir(), path.disk_mib)?;
+    let status = cluster.ask_json(1, &["vm", "status", VM])?;
+    let plain =
+        plain::Hosts::new(&lab, hosts, cluster.dir(), path.disk_mib, cluster::text(&status, "/live/accelerator")?)?;
 
     let (is_lan, name) = (path.link.delay.is_zero(), path.name);
     for (guest, script, replicas) in [("idle", REST, 0), ("writing", WRITE, 0), ("with a replica", REST, 1)] {

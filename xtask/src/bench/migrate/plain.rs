@@ -23,6 +23,7 @@ pub(super) struct Hosts<'a> {
     hosts: [Host; 2],
     disks: [PathBuf; 2],
     disk_mib: u32,
+    accelerator: &'a str,
 }
 
 /// Returns false if the time is over first.
@@ -37,18 +38,25 @@ fn until(begun: Instant, mut holds: impl FnMut() -> Result<bool>) -> Result<bool
 }
 
 impl<'a> Hosts<'a> {
-    pub(super) fn new(lab: &'a Lab, hosts: [Host; 2], folder: &Path, disk_mib: u32) -> Result<Self> {
+    pub(super) fn new(
+        lab: &'a Lab,
+        hosts: [Host; 2],
+        folder: &Path,
+        disk_mib: u32,
+        accelerator: &'a str,
+    ) -> Result<Self> {
         let (raw, disks) = (folder.join("random.raw"), ["old.qcow2", "new.qcow2"].map(|name| folder.join(name)));
         std::io::copy(&mut File::open("/dev/urandom")?.take(u64::from(disk_mib) << 20), &mut File::create(&raw)?)?;
         process::output(Command::new("qemu-img").args(["convert", "-O", "qcow2"]).args([&raw, &disks[0]]))?;
         std::fs::remove_file(raw)?;
-        Ok(Self { lab, hosts, disks, disk_mib })
+        Ok(Self { lab, hosts, disks, disk_mib, accelerator })
     }
 
     fn start(&self, side: usize) -> Result<(KillOnDrop, Qmp)> {
         let (disk, socket) = (self.disks[side].display(), self.disks[side].with_extension("qmp"));
         let mut qemu = self.lab.command(self.hosts[side], "qemu-system-x86_64".as_ref());
-        qemu.args("-M q35 -accel kvm -accel tcg -nodefaults -display none -serial stdio".split(' '));
+        qemu.args("-M q35 -nodefaults -no-reboot -display none -serial stdio".split(' '));
+        qemu.args(["-accel", self.accelerator, "-cpu", if self.accelerator == "kvm" { "host" } else { "EPYC" }]);
         qemu.args([
             "-m",
             &MEMORY_MIB.to_string(),

@@ -14,7 +14,8 @@ use blixard_transport::{RecvStream, SendStream};
 
 use super::super::Replicas;
 use super::super::files::Record;
-use super::super::wire::{self, Outgoing, PointInfo, Request};
+use super::super::flow::{Channels, Outgoing};
+use super::super::wire::{self, PointInfo, Request};
 use super::{ASK_EVERY, SILENCE_MAX, cancellation, lock};
 use crate::login_authority;
 
@@ -123,7 +124,7 @@ impl Replicas {
         &self,
         (vm, id, guest): (VmId, PointId, GuestDescription),
         (asking, peer): (NodeId, EndpointId),
-        (mut send, recv): (SendStream, RecvStream),
+        (mut send, recv, channels): (SendStream, RecvStream, Channels),
     ) -> io::Result<()> {
         // A task of its own keeps the lock until the hypervisor has answered, even if the connection ends.
         let replicas = self.clone();
@@ -138,7 +139,8 @@ impl Replicas {
         let begun = begin.await?;
         send.write_all(&wire::answer(begun.as_ref().map(drop))?).await.map_err(wire::lost)?;
 
-        let (leaving, mut outgoing) = (begun?, Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv));
+        let (leaving, mut outgoing) =
+            (begun?, Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv, channels));
         tasks::blocking(move || {
             io::copy(&mut io::BufReader::with_capacity(BUFFER_BYTES, &leaving.stream), &mut outgoing)?;
             outgoing.flush()

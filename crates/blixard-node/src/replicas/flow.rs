@@ -1,0 +1,296 @@
+//! Carries long answers of the protocol for replicas.
+//!
+//! The side that answers sends only as many bytes as the other has granted. So the other can always read what arrives,
+//! even while its disk is slow: an unread stream endangers its whole connection.
+//!
+//! The window of one stream does not fill a distant path with losses, and the transport bears no larger one. So the
+//! bytes alternate between several streams, the channels.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_blobs::{Direction, Limits};
+use blixard_core::EndpointId;
+use blixard_repository::Progress;
+use blixard_runtime::tasks::{TaskGuard, spawn_tied};
+use blixard_transport::{Connection, RecvStream, SendStream};
+use bytes::{Buf, Bytes};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::wire::{Request, counted, lost};
+
+/// Bytes that may be sent before the first grant. They all take the stream of the request.
+const CREDIT_BYTES_FIRST: u64 = 256 << 10;
+/// Bounds for the bytes that may be granted and not yet read. In between, they are what was read in some round trips:
+/// a guest that moves stays paused until the queue is empty.
+const WINDOW_BYTES_MIN: u64 = 1 << 20;
+const WINDOW_BYTES_MAX: u64 = 8 << 20;
+const WINDOW_ROUND_TRIPS: u32 = 6;
+const WINDOW_TIME_MIN: Duration = Duration::from_millis(50);
+const CHANNELS: usize = 6;
+/// Bytes in a row on one channel. They are also the most for which the rate limits are asked, and the least that are granted.
+const STEP_BYTES: usize = 64 << 10;
+/// Time for which the other side may make no progress. A guest's writes take extra space while its point is read.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval at which a waiting thread checks whether it has to give up.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// Means of a blocking thread to wait for a peer.
+#[derive(Clone)]
+pub(super) struct Link {
+    pub(super) runtime: Handle,
+    pub(super) limits: Limits,
+    pub(super) peer: EndpointId,
+    pub(super) round_trip: Duration,
+    pub(super) progress: Progress,
+}
+
+impl Link {
+    /// Waits for a future, unless the work has to end or the time is over.
+    pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> io::Result<T> {
+        let (deadline, mut future) = (Instant::now() + STALL_TIMEOUT, std::pin::pin!(future));
+        while Instant::now() < deadline {
+            if let Ok(output) = self.runtime.block_on(async { tokio::time::timeout(CHECK_EVERY, &mut future).await }) {
+                return Ok(output);
+            }
+            self.progress.advance(0)?;
+        }
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("no progress for {} s", STALL_TIMEOUT.as_secs())))
+    }
+}
+
+/// Returns the channel of the byte at a position, and the number of bytes that it takes from there on.
+fn channel_at(position: u64) -> (usize, usize) {
+    let (step, within) = (position / STEP_BYTES as u64, position % STEP_BYTES as u64);
+    (if position < CREDIT_BYTES_FIRST { 0 } else { (step % CHANNELS as u64) as usize }, STEP_BYTES - within as usize)
+}
+
+type ChannelOffers = BTreeMap<u64, mpsc::Sender<(usize, SendStream)>>;
+
+/// Passes the channels of one connection to the answers in progress, by the index of their first stream.
+#[derive(Clone, Default)]
+pub(super) struct Channels(Arc<Mutex<ChannelOffers>>);
+
+impl Channels {
+    fn lock(&self) -> MutexGuard<'_, ChannelOffers> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn offer(&self, of: u64, number: usize, stream: SendStream) {
+        if let Some(answer) = self.lock().get(&of).filter(|_| (1..CHANNELS).contains(&number)) {
+            // The answer may have ended.
+            let _ = answer.try_send((number, stream));
+        }
+    }
+}
+
+/// Rest of an answer, for a blocking writer. It is complete only after [`Write::flush`].
+pub(super) struct Outgoing {
+    link: Link,
+    streams: BTreeMap<usize, SendStream>,
+    offers: mpsc::Receiver<(usize, SendStream)>,
+    channels: Channels,
+    grants: RecvStream,
+    credit_bytes: u64,
+    position: u64,
+}
+
+impl Outgoing {
+    pub(super) fn new(link: Link, send: SendStream, grants: RecvStream, channels: Channels) -> Self {
+        let (offered, offers) = mpsc::channel(CHANNELS);
+        channels.lock().insert(grants.id().index(), offered);
+        Self {
+            link,
+            streams: [(0, send)].into(),
+            offers,
+            channels,
+            grants,
+            credit_bytes: CREDIT_BYTES_FIRST,
+            position: 0,
+        }
+    }
+}
+
+impl Drop for Outgoing {
+    fn drop(&mut self) {
+        self.channels.lock().remove(&self.grants.id().index());
+    }
+}
+
+impl Write for Outgoing {
+    fn write(&mut self, content: &[u8]) -> io::Result<usize> {
+        let Self { link, streams, offers, grants, credit_bytes, position, .. } = self;
+        link.wait(async {
+            let (channel, room) = channel_at(*position);
+            while *credit_bytes == 0 {
+                let mut grant = [0; 4];
+                grants.read_exact(&mut grant).await.map_err(lost)?;
+                *credit_bytes = u32::from_be_bytes(grant).into();
+            }
+            while !streams.contains_key(&channel) {
+                tokio::select! {
+                    Some((number, stream)) = offers.recv() => streams.insert(number, stream),
+                    _ = streams[&0].stopped() => return Err(io::Error::other("the other node has given up")),
+                };
+            }
+
+            let content = &content[..content.len().min(room).min(*credit_bytes as usize)];
+            link.limits.admit(Direction::Up, link.peer, content.len() as u64).await;
+            streams.get_mut(&channel).expect("the channel has arrived").write_all(content).await.map_err(lost)?;
+            *credit_bytes -= content.len() as u64;
+            *position += content.len() as u64;
+            Ok(content.len())
+        })?
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.streams.values_mut().try_for_each(|stream| stream.finish().map_err(lost))
+    }
+}
+
+/// Stream of an answer, of which a task reads all that arrives.
+struct Channel {
+    arrived: mpsc::UnboundedReceiver<io::Result<Bytes>>,
+    unread: Bytes,
+    _receiver: TaskGuard,
+}
+
+impl Channel {
+    /// `credit` has the bytes that the other side may still send. They limit the queue.
+    fn new(link: &Link, mut recv: RecvStream, credit: Arc<AtomicU64>) -> Self {
+        let (queue, arrived) = mpsc::unbounded_channel();
+        let receive = async move {
+            let mut buffer = vec![0; STEP_BYTES];
+            loop {
+                let error = match recv.read(&mut buffer).await {
+                    Ok(None) => return,
+                    Ok(Some(length)) if credit.fetch_sub(length as u64, Ordering::Relaxed) >= length as u64 => {
+                        // The reader may have given up. A copy keeps a short read from holding the whole buffer.
+                        let _ = queue.send(Ok(Bytes::copy_from_slice(&buffer[..length])));
+                        continue;
+                    }
+                    Ok(Some(_)) => io::Error::other("the other node sends more than it may"),
+                    Err(error) => lost(error),
+                };
+                return drop(queue.send(Err(error)));
+            }
+        };
+        Self { arrived, unread: Bytes::new(), _receiver: link.runtime.block_on(async { spawn_tied(receive) }) }
+    }
+}
+
+/// Number of bytes that may be under way.
+struct Window {
+    bytes: u64,
+    /// Length of the periods in which the rate is measured, and the beginning of the present one.
+    period: Duration,
+    since: Instant,
+    /// Bytes that were read in the present period, and in the two before.
+    read_bytes: [u64; 3],
+}
+
+impl Window {
+    fn new(round_trip: Duration, now: Instant) -> Self {
+        let period = WINDOW_TIME_MIN.max(round_trip * WINDOW_ROUND_TRIPS);
+        Self { bytes: CREDIT_BYTES_FIRST, period, since: now, read_bytes: [0; 3] }
+    }
+
+    /// Returns the grant for bytes that were read. The window at most doubles with each round trip, so that a short answer
+    /// keeps a rate limit too.
+    fn grant(&mut self, read_bytes: u64, now: Instant) -> u64 {
+        if now - self.since >= self.period {
+            (self.since, self.read_bytes) = (now, [0, self.read_bytes[0], self.read_bytes[1]]);
+        }
+        self.read_bytes[0] += read_bytes;
+        let wanted = self.read_bytes.into_iter().fold(WINDOW_BYTES_MIN, u64::max).min(WINDOW_BYTES_MAX);
+        let left = self.bytes - read_bytes;
+        self.bytes = wanted.clamp(left, left + 2 * read_bytes);
+        self.bytes - left
+    }
+}
+
+/// Rest of an answer, for a blocking reader.
+pub(super) struct Incoming {
+    link: Link,
+    connection: Connection,
+    grants: SendStream,
+    channels: Vec<Channel>,
+    position: u64,
+    /// Bytes that were read since the last grant.
+    read_bytes: u64,
+    window: Window,
+    credit_bytes: Arc<AtomicU64>,
+}
+
+impl Incoming {
+    pub(super) fn new(link: Link, connection: Connection, grants: SendStream, recv: RecvStream) -> Self {
+        let credit_bytes = Arc::new(AtomicU64::new(CREDIT_BYTES_FIRST));
+        let (channels, window) =
+            (vec![Channel::new(&link, recv, credit_bytes.clone())], Window::new(link.round_trip, Instant::now()));
+        Self { link, connection, grants, channels, position: 0, read_bytes: 0, window, credit_bytes }
+    }
+
+    fn grant(&mut self) -> io::Result<()> {
+        for number in self.channels.len()..CHANNELS {
+            let request = counted(&serde_json::to_vec(&Request::Channel { of: self.grants.id().index(), number })?);
+            let (mut send, recv) = self.link.wait(self.connection.open_bi())?.map_err(lost)?;
+            self.link.wait(send.write_all(&request))?.map_err(lost)?;
+            self.channels.push(Channel::new(&self.link, recv, self.credit_bytes.clone()));
+        }
+
+        let read_bytes = std::mem::take(&mut self.read_bytes);
+        let granted = self.window.grant(read_bytes, Instant::now());
+        self.credit_bytes.fetch_add(granted, Ordering::Relaxed);
+        self.link.wait(async {
+            self.link.limits.admit(Direction::Down, self.link.peer, read_bytes).await;
+            // The other side stops reading grants when it has sent all.
+            let _ = self.grants.write_all(&(granted as u32).to_be_bytes()).await;
+        })
+    }
+}
+
+impl Read for Incoming {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.read_bytes >= STEP_BYTES as u64 {
+            self.grant()?;
+        }
+        let (channel, room) = channel_at(self.position);
+        let Channel { arrived, unread, .. } = &mut self.channels[channel];
+        if unread.is_empty() {
+            let next = match arrived.try_recv() {
+                Ok(next) => Some(next),
+                Err(_) => self.link.wait(arrived.recv())?,
+            };
+            *unread = next.unwrap_or_else(|| Err(io::Error::other("the other node has ended its answer early")))?;
+        }
+
+        let length = buffer.len().min(unread.len()).min(room);
+        unread.copy_to_slice(&mut buffer[..length]);
+        self.read_bytes += length as u64;
+        self.position += length as u64;
+        Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_holds_six_round_trips_within_its_bounds() {
+        let mut now = Instant::now();
+        let mut window = Window::new(Duration::from_millis(50), now);
+        // A step every 3 ms is 100 steps in six round trips.
+        for (step_every_ms, expected_steps) in [(3, 100), (1, 128), (10, 30), (100, 16)] {
+            for _ in 0..1_000 {
+                now += Duration::from_millis(step_every_ms);
+                assert!(window.grant(STEP_BYTES as u64, now) <= 2 * STEP_BYTES as u64);
+            }
+            assert_eq!(window.bytes / STEP_BYTES as u64, expected_steps);
+        }
+    }
+}
