@@ -9,6 +9,7 @@ mod relay;
 pub(crate) mod server;
 
 pub use blixard_api::*;
-pub use server::routes::{Rule, openapi, rules};
+pub use server::from_routes::{openapi, rules};
+pub use server::route::Rule;
 
 pub use crate::documents::{DocumentRight, DocumentTicket};

@@ -4,9 +4,11 @@
 //! because every module could use them. The tidy rule `cycles` checks that, and that there are no import cycles.
 
 // Routers, and the tables of requests.
+pub(super) mod from_routes;
 mod peer;
+pub(super) mod route;
 pub(crate) mod router;
-pub(super) mod routes;
+mod routes;
 
 // Handlers, one module for each topic.
 mod audit;

@@ -16,11 +16,12 @@ use blixard_core::{BlobHash, EndpointId, ImageId, VmId};
 use serde::Deserialize;
 
 use super::extract::{Inputs, reader};
+use super::from_routes;
 use super::handler::BoxedHandler;
 use super::peer_client::ProbeAnswer;
 use super::request::{Path, Query};
 use super::response::Json;
-use super::routes::{self, MemberRoute};
+use super::route::MemberRoute;
 use super::state::Server;
 use super::{cache, changes, queue, recovery, shares};
 use blixard_api::headers::CLIENT_HEADER;
@@ -56,7 +57,7 @@ fn table() -> impl Iterator<Item = MemberRoute> {
         route(None, GET, "/clock", async |State(_): State<Server>| Json(clock::now())),
         route(Some(Viewer), GET, "/cache", async |State(server): State<Server>| Json(cache::local_view(&server).await)),
     ];
-    own.into_iter().chain(routes::forwarded())
+    own.into_iter().chain(from_routes::forwarded())
 }
 
 /// Returns for each request a route that parses its inputs and does nothing with them.

@@ -13,7 +13,7 @@ use tracing::{Instrument, info_span};
 use super::body::body_limit;
 use super::response::Json;
 use super::state::Server;
-use super::{peer, routes};
+use super::{from_routes, peer};
 use blixard_api::{Fault, LocalApi};
 use blixard_runtime::metrics::{Metrics, observe};
 use blixard_runtime::trace;
@@ -45,7 +45,7 @@ impl Server {
 
     fn routes(&self) -> Router {
         let metrics = self.inner.metrics.clone();
-        routes::all(self)
+        from_routes::all(self)
             // Applies to bodies that are read whole. An upload is a stream that goes straight into the blob store.
             .layer(body_limit())
             .fallback(async || Fault::not_found("the API has no such path"))
@@ -60,7 +60,7 @@ impl Server {
 /// Returns a router for all requests of the API and between members. It parses all inputs of a request, and then sends
 /// an empty response.
 pub(crate) fn readers() -> Router {
-    let readers = routes::readers().chain(peer::readers());
+    let readers = from_routes::readers().chain(peer::readers());
     readers.fold(Router::new(), |router, (path, reader)| router.route(path, reader)).layer(body_limit())
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_readers_know_every_request_of_the_api() {
-        for rule in routes::rules() {
+        for rule in from_routes::rules() {
             let path = rule.path.replace(['{', '}'], "");
             let request = http::Request::builder().method(&rule.method).uri(&path);
             let mut request = request.body(axum::body::Body::empty()).unwrap();

@@ -9,23 +9,13 @@
 //!
 //! Long because it is a table with a row for each request.
 
-use axum::Router;
-use axum::extract::{Request, State};
-use axum::handler::Handler;
-use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::Response;
-use axum::routing::{MethodFilter, MethodRouter, on};
-use blixard_core::ClientRole::{self, Admin, Operator, Viewer};
+use blixard_core::ClientRole::{Admin, Operator, Viewer};
 use blixard_core::{NodeId, PlannedMove};
 use http::Method;
-use schemars::SchemaGenerator;
 
-use super::extract::{Inputs, Operation, reader};
-use super::forward::Subject::{self, Image, Leader, Node, Transfer, Vm};
-use super::forward::{self, Forwarding};
-use super::handler::BoxedHandler;
-use super::openapi::{DescribeResponse, Document, bytes, json, lines, stream};
-use super::state::Server;
+use super::forward::Subject::{Image, Leader, Node, Transfer, Vm};
+use super::openapi::{bytes, json, lines, stream};
+use super::route::{Route, route};
 use super::{
     audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
     events, guests, images, leadership, logins, logs, monitoring, moves, network, notifications, peers, points, queue,
@@ -35,72 +25,14 @@ use crate::doctor::Checkup;
 use blixard_api::{
     AdjustedView, AuditView, BackupLine, BlobView, CatalogView, ChangeView, ClientView, ClusterView, CollectedView,
     ComparedView, CordonView, CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView,
-    DefinitionView, DocumentShareView, DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView, Fault,
-    FaultKind, HistoryView, ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView,
-    MovePlan, MoveView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
+    DefinitionView, DocumentShareView, DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView,
+    HistoryView, ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan,
+    MoveView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
     ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RotationView, TargetView, TokenView,
     VerificationView, VmView, VolumeView, WhatIfView,
 };
-use blixard_transport::http::Caller;
 
-/// Row of the table.
-struct Route {
-    rule: Rule,
-    handler: MethodRouter<Server>,
-    reader: MethodRouter,
-    summary: &'static str,
-    describe: fn(&mut Operation, &mut SchemaGenerator),
-    answer: DescribeResponse,
-    /// `None` if the queried node calls the handler.
-    forwarding: Option<Forwarding>,
-}
-
-/// Request between members.
-pub(super) struct MemberRoute {
-    pub(super) path: &'static str,
-    /// Least role of the client for which the request is made; `None` if a node makes it for itself.
-    pub(super) least: Option<ClientRole>,
-    pub(super) handler: MethodRouter<Server>,
-    pub(super) reader: MethodRouter,
-}
-
-/// Role that a request needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rule {
-    /// Method of the request.
-    pub method: Method,
-    /// Path of the request, with the names of its parameters in braces.
-    pub path: &'static str,
-    /// Least role of a client that may make the request.
-    pub least: ClientRole,
-}
-
-/// Creates a row of the table. The type of the handler defines the inputs of the request, and `answer` describes its
-/// response.
-fn route<T: Inputs + 'static>(
-    least: ClientRole,
-    method: Method,
-    path: &'static str,
-    handler: impl Handler<T, Server>,
-    summary: &'static str,
-    answer: DescribeResponse,
-) -> Route {
-    let filter = MethodFilter::try_from(method.clone()).expect("the methods of this table are those of HTTP");
-    let (handler, reader) = (on(filter, BoxedHandler::new(handler)), reader::<T>(filter));
-    let rule = Rule { method, path, least };
-    Route { rule, handler, reader, summary, describe: T::describe, answer, forwarding: None }
-}
-
-impl Route {
-    /// Has the node that the request concerns call the handler. Members forward the request to each other at
-    /// `member_path`. Nodes of all releases use these paths, so they must not change.
-    fn about(self, subject: Subject, member_path: &'static str) -> Self {
-        let forwarding = Some(Forwarding { subject, path: self.rule.path, member_path });
-        Self { reader: self.reader.route_layer(from_fn(forward::read)), forwarding, ..self }
-    }
-}
-
-fn table() -> Vec<Route> {
+pub(super) fn table() -> Vec<Route> {
     vec![
         route(Viewer, Method::GET, "/v1/cluster", cluster::show, "Show the cluster.", json::<ClusterView>),
         route(Viewer, Method::GET, "/v1/cluster/level", cluster::level, "Show the feature level.", json::<LevelView>),
@@ -900,65 +832,4 @@ fn table() -> Vec<Route> {
         ),
         route(Operator, Method::GET, "/v1/net/tunnel", network::tunnel, "Carry the client's packets.", stream),
     ]
-}
-
-/// Returns the role that each request needs, in the order of the table.
-pub fn rules() -> Vec<Rule> {
-    table().into_iter().map(|route| route.rule).collect()
-}
-
-/// Returns the OpenAPI document of the whole table.
-pub fn openapi() -> serde_json::Value {
-    let mut document = Document::new();
-    for Route { rule, summary, describe, answer, forwarding, .. } in table() {
-        let least = rule.least.to_string();
-        let describe = |operation: &mut Operation, schemas: &mut SchemaGenerator| {
-            if let Some(forwarding) = forwarding {
-                forwarding.subject.describe(operation, schemas);
-            }
-            describe(operation, schemas);
-        };
-        document.add((rule.method.as_str(), rule.path, &least), summary, describe, answer);
-    }
-    document.finish()
-}
-
-/// Returns for each request a route that parses its inputs and does nothing with them.
-pub(super) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
-    table().into_iter().map(|route| (route.rule.path, route.reader))
-}
-
-/// Returns the requests that members forward to each other.
-pub(super) fn forwarded() -> impl Iterator<Item = MemberRoute> {
-    table().into_iter().filter_map(|Route { rule, handler, reader, forwarding, .. }| {
-        Some(MemberRoute { path: forwarding?.member_path, least: Some(rule.least), handler, reader })
-    })
-}
-
-/// Returns the router of the whole table.
-pub(super) fn all(server: &Server) -> Router<Server> {
-    table().into_iter().fold(Router::new(), |router, Route { rule, handler, forwarding, .. }| {
-        let handler = match forwarding {
-            Some(forwarding) => forwarding.layer(server, handler),
-            None => handler,
-        };
-        let authorize = from_fn_with_state((server.clone(), rule.least), authorize);
-        router.route(rule.path, handler.route_layer(authorize))
-    })
-}
-
-/// Calls the handler if the caller has the required role.
-async fn authorize(
-    State((server, least)): State<(Server, ClientRole)>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Fault> {
-    let caller = request.extensions().get::<Caller>().copied();
-    let caller = caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
-    if let Err(fault) = server.check_role(caller.0, least).await {
-        let path = request.uri().path();
-        tracing::info!(client = %caller.0.short(), method = %request.method(), path, "request forbidden");
-        return Err(fault);
-    }
-    Ok(next.run(request).await)
 }
