@@ -164,19 +164,20 @@ pub(crate) struct ToolOutput {
 pub(crate) fn run_tool(command: &[OsString], input: &[u8], limit: Duration) -> io::Result<ToolOutput> {
     let deadline = Instant::now() + limit;
     let (program, arguments) = split(command)?;
+    // When QEMU quits, it drops the answers that a pipe has not taken yet. A file takes all at once.
+    let mut stdout = File::from(rustix::fs::memfd_create("output", rustix::fs::MemfdFlags::CLOEXEC)?);
     let mut child = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C")
         .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
+        .stdout(stdout.try_clone()?)
         .stderr(Stdio::piped())
         .spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the tool has already ended, its output and status explain the failure better.
         let _ = stdin.write_all(input);
     }
-    // Both pipes are drained while the tool runs, because it would stall on a full one.
-    let stdout = drain(child.stdout.take());
+    // The tool would stall on a full pipe.
     let stderr = drain(child.stderr.take());
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -192,12 +193,10 @@ pub(crate) fn run_tool(command: &[OsString], input: &[u8], limit: Duration) -> i
         }
         std::thread::sleep(TOOL_POLL);
     };
-    let collect = |reader: std::thread::JoinHandle<Vec<u8>>| reader.join().unwrap_or_default();
-    Ok(ToolOutput {
-        status,
-        stdout: collect(stdout),
-        stderr: String::from_utf8_lossy(&collect(stderr)).trim().to_owned(),
-    })
+    let (mut printed, stderr) = (Vec::new(), stderr.join().unwrap_or_default());
+    io::Seek::rewind(&mut stdout)?;
+    stdout.take(TOOL_OUTPUT_BYTES_MAX).read_to_end(&mut printed)?;
+    Ok(ToolOutput { status, stdout: printed, stderr: String::from_utf8_lossy(&stderr).trim().to_owned() })
 }
 
 /// A tool that reads a file of unknown origin. It is killed when this value is dropped.
@@ -282,6 +281,12 @@ fn split(command: &[OsString]) -> io::Result<(&Path, &[OsString])> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_tool_that_does_not_wait_for_its_reader_loses_no_output() {
+        let command = ["dd", "if=/dev/zero", "bs=1M", "count=1", "oflag=nonblock"].map(OsString::from);
+        assert_eq!(run_tool(&command, &[], Duration::from_secs(60)).unwrap().stdout.len(), 1 << 20);
+    }
 
     #[test]
     fn converters_have_no_privileges_and_no_network() {

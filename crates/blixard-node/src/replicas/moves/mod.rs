@@ -82,6 +82,7 @@ impl Replicas {
 
     /// Tells the cluster what this host can run, once there is an image to run. Never returns.
     pub(crate) async fn report_hypervisor(self) {
+        let mut failures = 0;
         loop {
             self.until(|state| state.level >= FeatureLevel::THIRD && !state.images.is_empty()).await;
             let me = self.inner.me;
@@ -90,8 +91,12 @@ impl Replicas {
                     let is_answered = self.propose_move(MoveChange::ReportHypervisor(me, own)).await.is_some();
                     if is_answered { HYPERVISOR_EVERY } else { ASK_EVERY }
                 }
+                Ok(_) => HYPERVISOR_EVERY,
                 // `blixard doctor` and each launch report a QEMU that does not work.
-                _ => HYPERVISOR_EVERY,
+                Err(_) => {
+                    failures += 1;
+                    backoff::after(failures, ASK_EVERY, HYPERVISOR_EVERY)
+                }
             };
             tokio::time::sleep(wait).await;
         }
