@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use ages::Ages;
 
-use crate::{BootRecord, Change, DiskId, ImageId, NodeId, State, UnixMs, VmId};
+use crate::{BootRecord, Change, DiskId, HolderId, ImageId, NodeId, State, UnixMs, VmId};
 
 /// State of the host, as the agent finds it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -49,6 +49,8 @@ pub struct LocalView {
     pub host_failures: BTreeMap<VmId, u32>,
     /// Disks whose file is on the host.
     pub disks: BTreeSet<DiskId>,
+    /// Holder of the lease in the last permit of this host.
+    pub holder: Option<HolderId>,
 }
 
 /// Condition of a guest that does not execute.

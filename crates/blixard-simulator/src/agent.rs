@@ -99,6 +99,7 @@ fn observe(world: &World, number: u64, agent_state: &Mutex<AgentState>, begun: H
         view.disks = host.guests.vms.keys().copied().map(DiskId::of_vm).collect();
         view.images = host.guests.images.iter().map(|image| (*image, LocalImage::Complete)).collect();
     });
+    view.holder = guards::holder(world, number);
     view.halted = guards::paused_guests(world, number);
     let mut agent_state = lock(agent_state);
     view.images.extend(agent_state.fetches.clone());

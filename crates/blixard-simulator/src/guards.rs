@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{Enforcer, GuardOrder, GuardStep, Halted, LocalVmState, Placement, VmId};
+use blixard_core::{Enforcer, GuardOrder, GuardStep, Halted, HolderId, LocalVmState, Placement, VmId};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
@@ -50,6 +50,10 @@ pub(crate) fn leave_original(world: &World, number: u64) {
             .values_mut()
             .for_each(|found| found.state = exited("the guard is gone", true, blixard_core::UnixMs(0)));
     });
+}
+
+pub(crate) fn holder(world: &World, host: u64) -> Option<HolderId> {
+    world.with_fleet(|fleet| fleet.host(host).permit.as_ref().map(|permit| permit.holder))
 }
 
 pub(crate) fn paused_guests(world: &World, host: u64) -> BTreeMap<VmId, Halted> {

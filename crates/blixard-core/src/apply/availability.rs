@@ -2,8 +2,8 @@
 
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, LEASE_MS_MAX, listed};
 use crate::{
-    Answer, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, DiskId, EventKind, Failover, Lease, NodeId,
-    Outcome, Placement, Promotion, Protection, Rejection, State, UnixMs, Vm, VmId, lease_ms,
+    Answer, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, DiskId, EventKind, Failover, HolderId, Lease,
+    Migration, NodeId, Outcome, Placement, Promotion, Protection, Rejection, State, UnixMs, Vm, VmId, lease_ms,
 };
 
 fn outdated() -> Rejection {
@@ -26,6 +26,11 @@ impl State {
                 if holder.is_none() {
                     self.cancel_moves(|_, it| it.from.node == node || it.to == node, "one of its nodes was fenced");
                 }
+                // The new holder may have a guest of its own, from a copy of the data directory.
+                let protected = self.availability.protections.clone();
+                let is_handed_over =
+                    |vm, it: &Migration| protected.get(&vm).is_some_and(|it| it.is_enforced) && it.from.node == node;
+                self.cancel_moves(is_handed_over, "the lease of its node has passed to another holder");
                 let here: Vec<VmId> = self.protected_vms().filter(|it| it.1.node == node).map(|it| it.0.id).collect();
                 for vm in here {
                     self.protection_mut(vm)?.obstacle = None;
@@ -116,6 +121,17 @@ impl State {
         let is_enforced = self.availability.protections.get(&vm.id).is_some_and(|protection| protection.is_enforced);
         let has_no_guest = vm.is_run_over() || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
         is_enforced && !has_no_guest && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
+    }
+
+    /// Checks that the node of a VM may hand it to another one, given the holder in the node's permit. A copy of a data
+    /// directory may not while the original can execute the guest.
+    pub fn check_handover(&self, vm: VmId, holder: Option<HolderId>) -> Result<(), &'static str> {
+        let is_enforced = self.availability.protections.get(&vm).is_some_and(|protection| protection.is_enforced);
+        let lease = self.vms.get(&vm).and_then(|vm| self.availability.leases.get(&vm.placement?.node));
+        match is_enforced && lease.is_some_and(|lease| lease.holder != holder) {
+            true => Err("its node does not hold its lease yet; try again in some seconds"),
+            false => Ok(()),
+        }
     }
 
     /// Checks that no protected guest may execute on a node that is to be removed. Its VMs could start elsewhere at once.

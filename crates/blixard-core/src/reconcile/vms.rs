@@ -105,6 +105,9 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 match (earlier, vm.desired.power) {
                     _ if is_promoting => context.await_promotion(earlier, migration.is_some_and(|it| it.is_live)),
                     (Some(earlier), _) => context.blocked_by(earlier),
+                    _ if let Some((it, reason)) = migration.zip(state.check_handover(id, local.holder).err()) => {
+                        context.take_step(it, MoveStep::Cancel(reason.to_owned()));
+                    }
                     _ if migration.is_some_and(|it| it.stage != MoveStage::Copying) => {
                         // A move that does not know of a new disk would leave it behind.
                         let is_known = !local.disks.contains(&DiskId::of_vm(id)) || state.is_disk_made(id);
@@ -112,8 +115,7 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                     }
                     // The new node may have the guest already. Another one starts only if the move is cancelled.
                     _ if let Some(migration) = migration.filter(|it| it.is_live && !has_guest(found)) => {
-                        let cancel = MoveStep::Cancel("its guest has ended".to_owned());
-                        context.plan.push(Action::Propose(Change::Move(MoveChange::Step(id, migration.id, cancel))));
+                        context.take_step(migration, MoveStep::Cancel("its guest has ended".to_owned()));
                     }
                     (None, Power::On) => context.on(found),
                     (None, Power::Off) => context.off(found),
@@ -253,8 +255,12 @@ impl VmContext<'_> {
             _ => MoveStep::Stopped,
         };
         if let Some(migration) = waiting {
-            self.plan.push(Action::Propose(Change::Move(MoveChange::Step(self.vm.id, migration.id, step))));
+            self.take_step(migration, step);
         }
+    }
+
+    fn take_step(&mut self, migration: &Migration, step: MoveStep) {
+        self.plan.push(Action::Propose(Change::Move(MoveChange::Step(self.vm.id, migration.id, step))));
     }
 
     /// Ends the guest of an earlier placement, and reports its files, which only a person can judge.

@@ -1,9 +1,9 @@
 //! Moves, drains, rebalancing and suspended guests. `storage.rs` mixes moves with failovers at random.
 
 use blixard_core::{
-    Action, Actor, Change, ClientRole, DefineVm, Enforcer, GuardStep, Hypervisor, LocalImage, LocalView, Mebibytes,
-    Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Phase, Placement, PlannedMove, PointId, Replica,
-    RunHardware, State, UnixMs, VmDefinition, VmId, reconcile,
+    Action, Actor, AvailabilityChange, Change, ClientRole, DefineVm, Enforcer, GuardStep, HolderId, Hypervisor,
+    LocalImage, LocalView, Mebibytes, Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Phase, Placement,
+    PlannedMove, PointId, Replica, RestartPolicy, RunHardware, State, UnixMs, VmDefinition, VmId, reconcile,
 };
 use proptest::prelude::*;
 
@@ -271,6 +271,32 @@ fn no_guest_starts_on_the_old_node_while_the_new_one_may_commit() {
     assert!(!launches(&world.state) && actions(&world.state).contains(&Action::Propose(cancel.clone())));
     world.apply(&by_node(1, cancel)).unwrap();
     assert!(launches(&world.state));
+}
+
+#[test]
+fn only_the_holder_of_the_lease_hands_a_protected_vm_over() {
+    let (mut world, vm, node) = (World::of("1: 512\n2:"), vm_id(1), NodeId(1));
+    let [original, copy] = [1, 2].map(|byte| Some(HolderId([byte; 16])));
+    let decide = |world: &mut World, change| world.apply(&by_node(1, Change::Availability(change))).unwrap();
+    let set_holder = |world: &mut World, holder| {
+        let epoch = world.state.availability.leases[&node].epoch;
+        decide(world, AvailabilityChange::SetHolder { node, epoch, holder, length_ms: 5_000 });
+    };
+    world.edit(1, |vm| (vm.ha, vm.restart) = (true, RestartPolicy::Always)).unwrap();
+    decide(&mut world, AvailabilityChange::Protect(vm));
+    set_holder(&mut world, original);
+    let number = world.state.availability.protections[&vm].number;
+    decide(&mut world, AvailabilityChange::Enforced { vm, at: Placement { node, epoch: 1 }, number });
+    world.ask(begin(vm, 1, 2, false)).unwrap();
+    world.apply(&by_node(2, Change::Move(MoveChange::Step(vm, ID, MoveStep::ShutDown)))).unwrap();
+
+    let has_stopped = |holder| {
+        let plan = reconcile(node, &world.state, &LocalView { holder, ..LocalView::default() }, UnixMs(1));
+        plan.actions.contains(&Action::Propose(Change::Move(MoveChange::Step(vm, ID, MoveStep::Stopped))))
+    };
+    assert_eq!([original, copy, None].map(has_stopped), [true, false, false]);
+    set_holder(&mut world, copy);
+    assert!(world.state.moves.ended[&vm].failure.as_ref().unwrap().contains("another holder"));
 }
 
 #[test]

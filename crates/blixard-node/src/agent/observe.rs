@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use blixard_core::{DiskId, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId};
+use blixard_core::{DiskId, Halted, HolderId, LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId};
 use blixard_hypervisor::{Driver, ExitReason, Halt, ListError, ObservedVm, VmState};
 
 use super::{Agent, AgentState};
@@ -92,9 +92,14 @@ fn wait_reason(status: &TransferStatus) -> Option<String> {
 }
 
 impl Agent {
+    /// Returns the holder of the lease in this host's permit, which is a file in memory.
+    pub(crate) fn lease_holder(&self) -> Option<HolderId> {
+        self.inner.permit.read().map(|permit| permit.holder)
+    }
+
     /// Returns everything on this host that a plan depends on.
     pub(super) async fn observe(&self) -> anyhow::Result<LocalView> {
-        let mut view = LocalView::default();
+        let mut view = LocalView { holder: self.lease_holder(), ..LocalView::default() };
         for (ObservedVm { vm, epoch, run, restarts, state, .. }, halt) in
             self.blocking(list_with_halts).await.context("list the vms on this host")?
         {

@@ -171,6 +171,8 @@ impl Side<'_> {
         let (world, from) = (self.world.clone(), migration.from);
         let hold = move |raft: Raft| async move {
             raft.read(|state| state.migration(vm, migration.id).filter(|it| !it.is_committed()))?;
+            let holder = crate::guards::holder(&world, from.node.0);
+            raft.read(|state| state.check_handover(vm, holder)).ok()?;
             world.with_fleet(|fleet| {
                 let is_stopped = true_ms() < fleet.host(from.node.0).guards_stopped_until_ms;
                 let guard = fleet.guards.iter_mut().find(|it| it.is_of(from.node.0, vm) && !is_stopped)?;

@@ -78,10 +78,12 @@ impl Replicas {
         };
         // The check below fails if the time is over.
         let _ = tokio::time::timeout(LAG_MAX, self.until(is_known)).await;
-        let own = self.inner.raft.read(|state| self.own_move(state, vm));
-        own.filter(|it| it.id == id && it.is_live && it.to == asking)
-            .map(drop)
-            .ok_or_else(|| io::Error::other("the move has ended"))
+        let holder = self.inner.agent.lease_holder();
+        let check = |state: &State| {
+            let own = self.own_move(state, vm).filter(|it| it.id == id && it.is_live && it.to == asking);
+            own.ok_or("the move has ended").and_then(|_| state.check_handover(vm, holder))
+        };
+        self.inner.raft.read(check).map_err(io::Error::other)
     }
 
     /// Returns the hardware of a running guest of this node, and the round trip to each node that this one talks to.
