@@ -155,15 +155,18 @@ pub(crate) fn udp_listener(loopback: IpAddr, tap: &str) -> io::Result<UdpSocket>
 /// Opens the UDP flows of a guest. Later datagrams of a flow arrive on its own socket. Never returns.
 pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: Guest) {
     let mut flows: HashMap<Ends, Weak<UdpSocket>> = HashMap::new();
-    let mut buffer = vec![0; u16::MAX.into()];
+    let read = |buffer: &mut [u8]| {
+        receive_with_ends(&listener, buffer).map(|(length, ends)| (buffer[..length].to_vec(), ends))
+    };
     loop {
-        let received = listener.async_io(Interest::READABLE, || receive_with_ends(&listener, &mut buffer)).await;
-        let Ok((length, ends)) = received else { continue };
+        let Ok((datagram, ends)) = listener.async_io(Interest::READABLE, || relay::with_buffer(read)).await else {
+            continue;
+        };
         let known = flows.get(&ends).and_then(Weak::upgrade);
         let Some(outside) = (if known.is_some() { known } else { open_flow(&router, &guest, ends).await }) else {
             continue;
         };
-        relay::send(&outside, &buffer[..length]);
+        relay::send(&outside, &datagram);
 
         // The list is cleaned before it grows.
         if flows.len() == flows.capacity() {

@@ -24,6 +24,11 @@ thread_local! {
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
 }
 
+/// Lends the buffer that all sockets of this thread share.
+pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+    BUFFER.with_borrow_mut(|buffer| work(buffer))
+}
+
 /// Copies in both directions until both have ended. After an error, or when the future is dropped, both peers get a
 /// reset: a regular end would present a cut stream as complete.
 pub(crate) async fn tcp(one: TcpStream, other: TcpStream) -> io::Result<()> {
@@ -60,7 +65,7 @@ async fn copy(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
         to.writable().await?;
         from.readable().await?;
         // Data leaves the source's queue only when the destination has taken it.
-        let moved = BUFFER.with_borrow_mut(|buffer| {
+        let moved = with_buffer(|buffer| {
             let peek = || Ok(rustix::net::recv(from, &mut buffer[..], RecvFlags::PEEK)?.0);
             let length = from.try_io(Interest::READABLE, peek)?;
             if length == 0 {
@@ -81,7 +86,7 @@ async fn copy(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
 /// Waits for a datagram, and passes it to `handle` with its sender.
 pub(crate) async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8], SocketAddr) -> T) -> io::Result<T> {
     let read = || {
-        BUFFER.with_borrow_mut(|buffer| {
+        with_buffer(|buffer| {
             let (length, _, sender) = rustix::net::recvfrom(socket, &mut buffer[..], RecvFlags::empty())?;
             let sender = sender.and_then(|sender| sender.try_into().ok()).ok_or(io::ErrorKind::InvalidData)?;
             Ok(handle(&buffer[..length], sender))
