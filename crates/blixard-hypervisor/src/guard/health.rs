@@ -175,6 +175,13 @@ impl Health {
     }
 }
 
+/// Describes an abort of the hypervisor with the last line of its error output, which names the failed assertion.
+pub(super) fn abort_message(reason: &ExitReason, error_output: &[u8]) -> Option<String> {
+    let output = String::from_utf8_lossy(error_output);
+    let line = output.trim().lines().last()?.replace(char::is_control, " ");
+    (*reason == ExitReason::Signal { signal: nix::libc::SIGABRT }).then(|| format!("{reason}: {line:.300}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,5 +235,13 @@ mod tests {
         assert!(health.stopped("internal-error".into()));
         let failure = health.failure(&ExitReason::Forced { timeout_ms: 0 });
         assert!(failure.is_some_and(|failure| failure.contains("internal error")));
+    }
+
+    #[test]
+    fn an_abort_is_reported_with_its_assertion() {
+        let message =
+            |signal| abort_message(&ExitReason::Signal { signal }, b"warning\nblock.c:1: Assertion failed.\n");
+        assert_eq!(message(6).as_deref(), Some("the hypervisor was ended by signal 6: block.c:1: Assertion failed."));
+        assert_eq!(message(9), None);
     }
 }

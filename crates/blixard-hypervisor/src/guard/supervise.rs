@@ -17,6 +17,7 @@ use super::claim::Claim;
 use super::console::Console;
 use super::control::Control;
 use super::health::Health;
+use super::health::abort_message;
 use super::lease::LeaseThread;
 use super::migration::{Migration, Parts};
 use super::orders::{Orders, Step};
@@ -96,7 +97,8 @@ pub(super) fn supervise(
     let end = match Supervisor::start(folder, plan, isolation, claim) {
         Ok(mut supervisor) => {
             let reason = supervisor.run();
-            let failure = supervisor.health.failure(&reason);
+            let failure =
+                supervisor.health.failure(&reason).or_else(|| abort_message(&reason, &supervisor.error_output));
             (reason, failure)
         }
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),
