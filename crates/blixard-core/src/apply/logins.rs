@@ -41,7 +41,7 @@ impl State {
     pub(super) fn report_login(&mut self, id: VmId, generation: u64, is_exclusive: bool) -> Outcome {
         self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let current = self.current_login().filter(|current| current.number == generation);
-        let current = current.ok_or_else(|| Rejection::Invalid("the login secret has been rotated again".into()))?;
+        let current = current.ok_or_else(|| Rejection::Impossible("the login secret has been rotated again".into()))?;
         let Some(trusted) = self.logins.unfinished.get_mut(&id) else { return Ok(Answer::Done) };
 
         if is_exclusive {
