@@ -68,7 +68,9 @@ in_guest 'for mib in 0 10 20 30 40; do dd if=/tmp/random of=/dev/vda bs=1M seek=
 same "$(exit_code replica_is 3 model)" 1
 sends_at_most 60 blixard vm set db --rpo 1s
 fallocate --punch-hole -o 1M -l 8M model
-sends_at_most 2 blixard vm exec db 'blkdiscard -o 1048576 -l 8388608 /dev/vda'
+# QEMU ignores a discard while a point is being read.
+discard='blkdiscard -o 1048576 -l 8388608 /dev/vda; dd if=/dev/vda bs=1M skip=1 count=8 iflag=direct 2>/dev/null | cmp -s -n 8388608 - /dev/zero'
+sends_at_most 3 soon blixard vm exec db "$discard"
 truncate -s 9G model
 blixard vm set db --disk 9G
 sends_at_most 5 write 9000 1
