@@ -83,6 +83,18 @@ has_finished() { blixard vm status debian | grep '^cloud-init  *finished, first 
 eventually has_finished
 blixard vm list | grep ' 10\.[0-9]*\.0\.2[ ,]'
 
+step "the guest moves there and back"
+facts() { blixard vm exec --timeout 10m debian 'cat /proc/sys/kernel/random/boot_id; nproc; grep MemTotal /proc/meminfo'; }
+moves_there_and_back() {
+    before=$(facts)
+    for node in 1 2; do
+        blixard vm migrate debian --to $node
+        same "$(facts)" "$before"
+    done
+}
+blixard vm set debian --unset node
+moves_there_and_back
+
 step "memory grows at once, and with KVM the processors too"
 memory_kib() { blixard vm exec --timeout 10m "$1" -- awk '/MemTotal/ { print $2 }' /proc/meminfo; }
 before_kib=$(memory_kib debian)
@@ -90,20 +102,19 @@ same "$(blixard vm set debian --memory 1280M)" "vm debian: changed now: memory"
 same "$(($(memory_kib debian) - before_kib))" 262144
 has_its_size() { ! blixard vm status debian | grep '^until restart'; }
 eventually has_its_size
-if blixard vm status debian -o json | grep -q '"accelerator": *"kvm"'; then
+has_kvm() { blixard vm status debian -o json | grep -q '"accelerator": *"kvm"'; }
+if has_kvm; then
     same "$(blixard vm set debian --vcpus 2) $(blixard vm exec debian -- nproc)" "vm debian: changed now: processors 2"
 else
     blixard vm set debian --vcpus 2 | grep 'started without room'
 fi
 
-step "the guest moves there and back, with its added memory"
-facts() { blixard vm exec --timeout 10m debian 'cat /proc/sys/kernel/random/boot_id; nproc; grep MemTotal /proc/meminfo'; }
+step "the guest keeps its added memory through a suspension, and with KVM through moves"
 before=$(facts)
-blixard vm set debian --unset node
-for node in 1 2; do
-    blixard vm migrate debian --to $node
-    same "$(facts)" "$before"
-done
+blixard vm suspend debian
+blixard vm resume debian
+same "$(facts)" "$before"
+if has_kvm; then moves_there_and_back; else blixard vm migrate debian 2>&1 | grep 'memory that was added.*--cold'; fi
 
 step "the disk grows at once, and the memory shrinks with a restart"
 blixard vm set debian --disk 12G --memory 768M | grep 'cannot shrink'

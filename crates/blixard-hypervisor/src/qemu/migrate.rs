@@ -13,6 +13,7 @@ use super::QemuDriver;
 use super::live::{monitor, recorded_launch};
 use super::machine::Machine;
 use super::point::{bitmaps, running};
+use crate::Accelerator;
 use crate::folder::{ARRIVAL_FILE, DEPARTURE_FILE, Folder, SAVED_FILE, remove_file};
 use crate::migration::{self, SavedGuest};
 use crate::observe::observe;
@@ -94,6 +95,10 @@ impl Migrator for QemuDriver {
     fn describe(&self, vm: &str) -> Result<(RunHardware, GuestDescription), GuestError> {
         let folder = self.running(vm)?;
         let (machine, mut hardware) = (machine_of(&folder)?, RunHardware::default());
+        // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
+        if machine.accelerator == Accelerator::Tcg && !machine.dimms.is_empty() {
+            return Err(GuestError::NeedsRestart("without KVM, QEMU cannot move memory that was added to the guest"));
+        }
         hardware.version = monitor(&folder)?.execute(&QueryVersion {})?.series();
         hardware.cpu_model = machine.cpu.split(',').next().map(str::to_owned);
         (hardware.accelerator, hardware.machine_type) = (machine.accelerator.to_string(), Some(machine.machine_type));
