@@ -51,7 +51,7 @@ pub struct GuestDescription {
     pub(crate) disk_bytes: Option<u64>,
     /// The machine record.
     pub(crate) machine: Value,
-    /// The seed disk in base64. The VM's definition may have changed since it was made.
+    /// The seed disk, compressed with zstd and in base64. The VM's definition may have changed since it was made.
     pub(crate) seed: Option<String>,
 }
 
@@ -68,6 +68,7 @@ impl GuestDescription {
         let launch = folder.launch().map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         let (plan, guard) = (folder.plan().map_err(io::Error::other)?, folder.guard().map_err(io::Error::other)?);
         let seed = folder.path().join(SEED_FILE);
+        let seed = seed.exists().then(|| zstd::bulk::compress(&fs::read(seed)?, 1)).transpose()?;
         Ok(Self {
             run: launch.run,
             has_tap: plan.is_some_and(|plan| plan.router.is_some()),
@@ -77,8 +78,18 @@ impl GuestDescription {
             memory_mib: launch.memory_mib,
             disk_bytes: launch.disks.first().map(|disk| disk.bytes.unwrap_or(0)),
             machine: read_record(&folder.path().join(MACHINE_FILE))?.unwrap_or_default(),
-            seed: seed.exists().then(|| fs::read(seed)).transpose()?.map(|image| BASE64.encode(&image)),
+            seed: seed.map(|packed| BASE64.encode(&packed)),
         })
+    }
+
+    /// Writes the guest's seed disk into a folder, if it has one.
+    pub(crate) fn write_seed(&self, folder: &Folder) -> io::Result<()> {
+        let Some(seed) = &self.seed else { return Ok(()) };
+        let packed = BASE64.decode(seed.as_bytes()).map_err(io::Error::other)?;
+        crate::folder::replace_file(
+            &folder.path().join(SEED_FILE),
+            &zstd::bulk::decompress(&packed, crate::seed::SEED_BYTES)?,
+        )
     }
 
     /// Returns a launch with the sizes that the guest has.

@@ -13,9 +13,7 @@ use crate::GuestDescription;
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
-use crate::folder::{
-    AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE, VARIABLES_FILE, replace_file,
-};
+use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE, VARIABLES_FILE};
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
@@ -142,12 +140,7 @@ fn restore_machine(folder: &Folder, launch: &Launch, guest: &GuestDescription) -
         return Err(context("continue the guest")(io::Error::other(reason)));
     }
 
-    if let Some(seed) = &guest.seed {
-        let image = data_encoding::BASE64.decode(seed.as_bytes()).map_err(io::Error::other);
-        image
-            .and_then(|image| replace_file(&folder.path().join(SEED_FILE), &image))
-            .map_err(context("write the seed disk"))?;
-    }
+    guest.write_seed(folder).map_err(context("write the seed disk"))?;
     Ok(machine)
 }
 

@@ -13,7 +13,7 @@ use crate::launch::NetworkCard;
 use crate::spec::{Seed, SeedFile};
 
 /// Size of the seed disk. It exceeds the largest user data, keys and files that a spec may have.
-const SEED_BYTES: usize = 1 << 20;
+pub(crate) const SEED_BYTES: usize = 1 << 20;
 /// Volume id of the file system. cloud-init finds the disk by its label, and a fixed id gives equal seeds equal bytes.
 const VOLUME_ID: u32 = 0x0b11_a4d0;
 

@@ -1,7 +1,7 @@
 //! The old node of a move: answers the new one, cancels a move that it does not finish, and turns its disks into a replica.
 
 use std::future::pending;
-use std::io::{self, Write};
+use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use super::super::Replicas;
 use super::super::files::Record;
 use super::super::flow::{Channels, Outgoing};
 use super::super::wire::{self, PointInfo, Request};
-use super::{ASK_EVERY, SILENCE_MAX, cancellation, lock};
+use super::{ASK_EVERY, SILENCE_MAX, blocks, cancellation, lock};
 use crate::login_authority;
 
 /// Time for which this node may lag behind the one that asks.
@@ -26,7 +26,6 @@ const ANSWER_AFTER: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(5);
 /// Time in which the rest of a paused guest has to be sent, and the move to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// Guest that is being sent. Dropping this ends the stream, even while the hypervisor waits for the link.
 pub(super) struct Leaving {
@@ -141,13 +140,9 @@ impl Replicas {
         let begun = begin.await?;
         send.write_all(&wire::answer(begun.as_ref().map(drop))?).await.map_err(wire::lost)?;
 
-        let (leaving, mut outgoing) =
+        let (leaving, outgoing) =
             (begun?, Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv, channels));
-        tasks::blocking(move || {
-            io::copy(&mut io::BufReader::with_capacity(BUFFER_BYTES, &leaving.stream), &mut outgoing)?;
-            outgoing.flush()
-        })
-        .await?
+        tasks::blocking(move || blocks::pack(&leaving.stream, outgoing)).await?
     }
 
     /// Returns the progress of a guest as soon as it is paused, or after a moment.

@@ -1,7 +1,6 @@
 //! The new node of a live move: receives the guest's memory while it keeps the disks up to date, and then its last writes.
 
-use std::io::{self, Read, Write};
-use std::os::unix::net::UnixStream;
+use std::io;
 use std::time::{Duration, Instant};
 
 use blixard_api::MoveActivity;
@@ -22,7 +21,6 @@ const POINT_EVERY: Duration = Duration::from_millis(500);
 const MEASURED_AFTER: Duration = Duration::from_secs(3);
 /// Time for which later passes over the memory may fail to get shorter.
 const STAGNATION_MAX: Duration = Duration::from_secs(20);
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// Judges whether the copy of a guest's memory will end.
 struct Convergence {
@@ -62,17 +60,6 @@ impl Convergence {
         let is_too_fast = elapsed >= MEASURED_AFTER && (dirty > link || seen.throttle_percent > 0);
         Ok(is_too_fast.then(|| format!("the move may not converge: {rates}; the guest will be slowed down")))
     }
-}
-
-/// Copies the stream to the hypervisor. Returns false if that has stopped reading. It judges the stream itself.
-fn feed(mut stream: impl Read, mut hypervisor: UnixStream) -> bool {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    while let Ok(count @ 1..) = stream.read(&mut buffer) {
-        if hypervisor.write_all(&buffer[..count]).is_err() {
-            return false;
-        }
-    }
-    true
 }
 
 impl Replicas {
@@ -116,8 +103,9 @@ impl Replicas {
         let session = Session { link: self.link(peer, progress), connection };
         let open = move || session.ask::<()>(&Request::Memory { vm, id, guest: Box::new(guest) });
         let ((), stream) = tasks::blocking(open).await??;
-        let is_refused =
-            async { tasks::blocking(move || feed(stream, hypervisor)).await.is_ok_and(|is_read| !is_read) };
+        let is_refused = async {
+            tasks::blocking(move || super::blocks::unpack(stream, hypervisor)).await.is_ok_and(|fed| fed.is_err())
+        };
 
         let loaded = || async {
             let loaded = self.with_migrator(move |migrator| migrator.await_loaded(&vm.to_string())).await;

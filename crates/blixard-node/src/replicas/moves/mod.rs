@@ -5,11 +5,13 @@
 //! arrival.rs     the new node: copies the disks, commits the move, and takes the VM over
 //! memory.rs      the new node: receives a running guest
 //! departure.rs   the old node: sends the guest, and turns its disks into a replica
+//! blocks.rs      compresses the memory on its way
 //! ```
 //!
 //! Neither node ends its paused guest, or resumes it, before it has applied the end of the move.
 
 mod arrival;
+mod blocks;
 mod departure;
 mod memory;
 

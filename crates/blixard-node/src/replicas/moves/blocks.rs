@@ -1,0 +1,46 @@
+//! Carries the stream of a hypervisor as compressed blocks. Each has its length in four bytes, and then a frame of zstd.
+
+use std::io::{self, Read, Write};
+
+use super::super::wire;
+
+/// Most bytes of the stream in one block. A block has only what the hypervisor has written so far, so none waits.
+const BLOCK_BYTES: usize = 256 << 10;
+/// The fastest level that still codes entropy.
+const LEVEL: i32 = 1;
+
+/// Copies a stream to its end.
+pub(super) fn pack(mut stream: impl Read, mut blocks: impl Write) -> io::Result<()> {
+    let (mut buffer, mut compressor) = (vec![0; BLOCK_BYTES], zstd::bulk::Compressor::new(LEVEL)?);
+    while let length @ 1.. = stream.read(&mut buffer)? {
+        blocks.write_all(&wire::counted(&compressor.compress(&buffer[..length])?))?;
+    }
+    blocks.flush()
+}
+
+/// Copies blocks until they end or are damaged, which the hypervisor notices itself. Fails if that has stopped reading.
+pub(super) fn unpack(mut blocks: impl Read, mut hypervisor: impl Write) -> io::Result<()> {
+    let (mut buffer, mut decompressor) = (vec![0; BLOCK_BYTES], zstd::bulk::Decompressor::new()?);
+    while let Ok(length) = wire::read_counted(&mut blocks, 2 * BLOCK_BYTES as u64)
+        .and_then(|block| decompressor.decompress_to_buffer(&block, &mut buffer[..]))
+    {
+        hypervisor.write_all(&buffer[..length])?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_stream_arrives_up_to_a_block_that_is_too_large() {
+        let (stream, mut blocks, mut arrived) = (b"a page ".repeat(100_000), Vec::new(), Vec::new());
+        pack(&stream[..], &mut blocks).unwrap();
+        assert!(blocks.len() < 1000);
+        blocks.extend(wire::counted(&zstd::bulk::compress(&[1; BLOCK_BYTES + 1], LEVEL).unwrap()));
+        unpack(&blocks[..], &mut arrived).unwrap();
+        assert!(arrived == stream);
+    }
+}
