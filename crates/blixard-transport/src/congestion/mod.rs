@@ -111,7 +111,7 @@ impl Controller for AdaptiveController {
         self.choose(now, rtt.min());
         if let Some(bulk) = &mut self.bulk {
             bulk.losses.acknowledged(bytes);
-            bulk.queue.acknowledged(now, sent, bytes);
+            bulk.queue.acknowledged(now, sent, bytes, app_limited);
         }
         self.controller.on_ack(now, sent, bytes, number, app_limited, rtt);
     }
@@ -259,7 +259,7 @@ mod tests {
         let may_lower = |(round_trip_ms, lost_packets, pacing_percent): (u64, u64, u64)| {
             let mut bulk = Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) };
             for ms in [50, round_trip_ms] {
-                bulk.queue.acknowledged(epoch + Duration::from_millis(ms), epoch, 1452);
+                bulk.queue.acknowledged(epoch + Duration::from_millis(ms), epoch, 1452, false);
             }
             let controller = Box::new(Recorder { pacing_percent, app_limited: None });
             let mut chosen = AdaptiveController { controller, is_near: false, mtu: 1452, bulk: Some(bulk) };

@@ -26,6 +26,8 @@ const DELAY_MIN: Duration = Duration::from_millis(20);
 const STEP_BYTES: f64 = 3000.0;
 /// Smallest window. With fewer packets in flight, the receiver delays its acknowledgements.
 const WINDOW_BYTES_MIN: u64 = 6000;
+/// Bytes in a round trip up to which a sender that has no more to send causes no queue.
+const SPARSE_BYTES_MAX: u64 = 48_000;
 
 /// Limit of one path.
 #[derive(Debug, Clone, Copy)]
@@ -50,11 +52,13 @@ struct Round {
     start: Instant,
     shortest: Duration,
     bytes: u64,
+    /// True while the sender has had nothing more to send.
+    is_app_limited: bool,
 }
 
 impl Round {
     fn new(start: Instant) -> Self {
-        Self { start, shortest: Duration::MAX, bytes: 0 }
+        Self { start, shortest: Duration::MAX, bytes: 0, is_app_limited: true }
     }
 }
 
@@ -85,7 +89,7 @@ impl QueueLimit {
         self.has_queue && !self.is_draining
     }
 
-    pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64) {
+    pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
         let round_trip = now.saturating_duration_since(sent).max(Duration::from_micros(1));
         let age_ms = now.saturating_duration_since(self.epoch).as_millis();
         let (period, offset_ms) = (age_ms / PERIOD.as_millis(), age_ms % PERIOD.as_millis());
@@ -100,12 +104,15 @@ impl QueueLimit {
         self.has_queue = round_trip > base + base / QUEUE_DIVISOR;
         self.round.shortest = self.round.shortest.min(round_trip);
         self.round.bytes += bytes;
+        self.round.is_app_limited &= is_app_limited;
         if sent < self.round.start {
             return;
         }
         let round = std::mem::replace(&mut self.round, Round::new(now));
         // A round of a few packets says nothing: they cause no queue, and their acknowledgements may be delayed.
-        if self.is_draining || round.bytes < WINDOW_BYTES_MIN / 2 {
+        let is_sparse = round.is_app_limited && round.bytes < SPARSE_BYTES_MAX;
+        self.has_queue &= !is_sparse;
+        if self.is_draining || is_sparse || round.bytes < WINDOW_BYTES_MIN / 2 {
             return;
         }
         let factor = target.div_duration_f64(round.shortest);
@@ -136,7 +143,7 @@ mod tests {
         for now in 0..120_000 {
             while let Some((_, sent, sender)) = packets.pop_front_if(|(due, _, _): &mut (u64, u64, usize)| *due <= now)
             {
-                limits[sender].acknowledged(at(now), at(sent), PACKET_BYTES);
+                limits[sender].acknowledged(at(now), at(sent), PACKET_BYTES, false);
                 in_flight[sender] -= 1;
                 if now >= 60_000 {
                     delivered[sender] += 1;
@@ -174,11 +181,25 @@ mod tests {
             for now in 100..8010 {
                 let round_trip = if now < 1000 { BASE_MS } else { BASE_MS + delay_ms };
                 let [now, sent] = [now, now - round_trip].map(|ms| epoch + Duration::from_millis(ms));
-                limit.acknowledged(now, sent, PACKET_BYTES);
+                limit.acknowledged(now, sent, PACKET_BYTES, false);
             }
             limit.window() < BASE_MS * PACKET_BYTES
         };
         assert_eq!([drains(5), drains(20)], [false, true]);
+    }
+
+    #[test]
+    fn late_answers_to_a_small_message_do_not_slow_the_next_transfer() {
+        let epoch = Instant::now();
+        let window = |is_app_limited| {
+            let mut limit = QueueLimit::new(epoch);
+            for (now, sent) in [(50, 0), (200, 100), (400, 300)] {
+                let [now, sent] = [now, sent].map(|ms| epoch + Duration::from_millis(ms));
+                limit.acknowledged(now, sent, 8000, is_app_limited);
+            }
+            limit.window()
+        };
+        assert_eq!([true, false].map(window), [u64::MAX, 9000]);
     }
 
     #[test]
