@@ -285,8 +285,10 @@ impl Environment for Simulated {
     /// Does the work at once, then waits as long as the disk needs for it.
     async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let process = current();
-        let done = work();
-        flushed(process).await;
+        let busy_until = || process.as_ref().map(|process| process.hardware.disk.busy_until());
+        let (before, done) = (busy_until(), work());
+        // Work without a flush, such as the encoding of a snapshot, does not wait for a disk that hangs.
+        flushed(process.clone().filter(|_| busy_until() != before)).await;
         Ok(done)
     }
 
