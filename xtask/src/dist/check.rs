@@ -22,8 +22,9 @@ const CONTENTS: &[(&str, &str)] = &[
     ("-rw-r--r-- root/root", "./usr/share/doc/blixard/changelog.gz"),
 ];
 /// Highest exposure of the service in tenths, as systemd calculates it; 100 means no confinement. Most of the current
-/// value comes from being root with access to devices and the network. The limit detects further permissions.
-const EXPOSURE_TENTHS_MAX: u32 = 42;
+/// value comes from being root with access to devices and the network, and from the namespaces and taps of guests. The
+/// limit detects further permissions.
+const EXPOSURE_TENTHS_MAX: u32 = 46;
 /// Settings of the unit that older versions of systemd ignore, and the first version that has them.
 const NEW_SETTINGS: [&str; 3] = ["DelegateSubgroup=", "RestartSteps=", "RestartMaxDelaySec="];
 const NEW_SETTINGS_SINCE: u32 = 254;
