@@ -70,7 +70,7 @@ sends_at_most 60 blixard vm set db --rpo 1s
 fallocate --punch-hole -o 1M -l 8M model
 # QEMU ignores a discard while a point is being read.
 discard='blkdiscard -o 1048576 -l 8388608 /dev/vda; dd if=/dev/vda bs=1M skip=1 count=8 iflag=direct 2>/dev/null | cmp -s -n 8388608 - /dev/zero'
-sends_at_most 3 soon blixard vm exec db "$discard"
+sends_at_most 2 soon blixard vm exec db "$discard"
 truncate -s 9G model
 blixard vm set db --disk 9G
 sends_at_most 5 write 9000 1

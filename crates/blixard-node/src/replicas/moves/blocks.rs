@@ -6,7 +6,7 @@ use super::super::wire;
 
 /// Most bytes of the stream in one block. A block has only what the hypervisor has written so far, so none waits.
 const BLOCK_BYTES: usize = 256 << 10;
-/// The fastest level that still codes entropy.
+/// Level of zstd. A low one keeps up with a fast link.
 const LEVEL: i32 = 1;
 
 /// Copies a stream to its end.
