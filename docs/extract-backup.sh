@@ -30,7 +30,7 @@ write_file() {
 }
 
 mkdir -m 700 "$folder"
-for name in image.qcow2 image.raw cdrom.qcow2 cdrom.raw kernel initrd uefi-vars.fd; do
+for name in image.qcow2 image.raw cdrom.qcow2 cdrom.raw kernel initrd uefi-vars.fd tpm-state; do
     if grep -q "^file $name " <<<"$list"; then write_file "$name" "$name"; fi
 done
 

@@ -685,6 +685,15 @@ pub(crate) fn disks() -> Examples {
     named([("empty_2", qcow2(2, &[], &[])), ("empty_3", qcow2(3, &[], &[])), ("used_3", used), ("raw", raw)])
 }
 
+pub(crate) fn foreign_vms() -> Vec<(String, Vec<u8>)> {
+    macro_rules! example {
+        ($($file:literal),*) => {
+            [$(($file, include_bytes!(concat!("../../crates/blixard-hypervisor/testdata/foreign/", $file)).to_vec())),*]
+        };
+    }
+    named(example!("vmware.ovf", "virtualbox.ovf", "libvirt.xml", "proxmox.conf", "vmware.vmx"))
+}
+
 pub(crate) fn guest_agents() -> Vec<(String, Vec<u8>)> {
     let interfaces = json!([{ "name": "eth0", "ip-addresses": [{ "ip-address": "10.0.2.15", "prefix": 24 }] }]);
     let status = json!({ "v1": { "init": { "errors": ["a script failed"] }, "modules-final": { "finished": 9.5 } } });

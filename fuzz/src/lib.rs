@@ -130,6 +130,7 @@ pub const TARGETS: &[Target] = &[
         check_accepted: checks::document_ticket,
         ..PLAIN
     },
+    Target { name: "foreign_vm", decode: hypervisor::foreign_vm, examples: examples::foreign_vms, ..PLAIN },
     Target { name: "guest_agent", decode: hypervisor::guest_agent, examples: examples::guest_agents, ..PLAIN },
     Target { name: "guest_dhcp", decode: guest_packets::dhcp, examples: guest_packets::dhcp_examples, ..PLAIN },
     Target { name: "guest_dns", decode: guest_packets::dns, examples: guest_packets::dns_examples, ..PLAIN },

@@ -114,6 +114,7 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
     let open_ended = [
         "config",
         "disk",
+        "foreign_vm",
         "guest_agent",
         "guest_dhcp",
         "hop_frames",

@@ -148,6 +148,12 @@ const STAGES: &[&[Step]] = &[
         depth: Depth::Deep,
     }],
     &[Step {
+        name: "hardware",
+        run: |_, _| scenarios::hardware(),
+        advice: "run `cargo xtask hardware`; it shows the check that fails, and the last lines of each guest",
+        depth: Depth::Deep,
+    }],
+    &[Step {
         name: "replicas",
         run: |_, _| scenarios::replicas(),
         advice: "run `cargo xtask replicas`; it shows the check that fails, and the logs of the nodes",

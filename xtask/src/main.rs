@@ -93,6 +93,8 @@ enum Task {
     Backups,
     /// Test replicas and failovers with killed processes and full disks. Needs root.
     Replicas,
+    /// Test imported VMs, CDs, Secure Boot and the TPM with Debian guests. Needs root.
+    Hardware,
     /// Run the commands of docs/tutorial.md on three hosts and a laptop, made of namespaces. Needs root and Debian.
     Tutorial {
         /// Package this build of blixard. Without it, a development build is made.
@@ -141,6 +143,7 @@ fn main() -> ExitCode {
         Task::Networks => scenarios::networks(),
         Task::Ansible => scenarios::ansible(),
         Task::Backups => scenarios::backups(),
+        Task::Hardware => scenarios::hardware(),
         Task::Replicas => scenarios::replicas(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
         Task::Service { release } => service::run(&release),

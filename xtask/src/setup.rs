@@ -90,6 +90,12 @@ pub enum Tool {
     WireguardGo,
     /// See [`Tool::Pasta`].
     Wg,
+    /// `swtpm`: the TPM of guests.
+    Swtpm,
+    /// `virt-install`: prints the XML of a libvirt domain.
+    VirtInstall,
+    /// `fio`: measures the disk of a guest.
+    Fio,
 }
 
 /// Tools for the task `guest`.
@@ -117,6 +123,7 @@ pub const TESTS: &[Tool] = &[
     Tool::Faketime,
     Tool::Prometheus,
     Tool::Ovmf,
+    Tool::Swtpm,
     Tool::Chromium,
     Tool::Chromedriver,
 ];
@@ -132,6 +139,8 @@ pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk,
 /// Tools for the tasks `boot` and `access`.
 pub const SCENARIOS: &[Tool] =
     &[Tool::Qemu, Tool::Nft, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
+/// Further tools for the task `hardware`.
+pub const HARDWARE: &[Tool] = &[Tool::Swtpm, Tool::VirtInstall];
 /// Tools for the task `ansible`.
 pub const ANSIBLE: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Ansible];
 /// Tools for the benchmark `backup`.
@@ -144,7 +153,8 @@ pub const BACKUPS: &[Tool] = &[Tool::Qemu, Tool::Nft, Tool::QemuImg, Tool::Ssh, 
 pub const TUTORIAL: &[Tool] =
     &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Nft, Tool::Gzip, Tool::Dpkg, Tool::Binutils];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] = &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, ANSIBLE, BACKUPS, TUTORIAL];
+pub const ALL_TOOLS: &[&[Tool]] =
+    &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, HARDWARE, ANSIBLE, BACKUPS, TUTORIAL];
 
 impl Tool {
     /// Returns the program's name on the PATH.
@@ -189,6 +199,9 @@ impl Tool {
             Self::Pasta => "pasta",
             Self::WireguardGo => "wireguard-go",
             Self::Wg => "wg",
+            Self::Swtpm => "swtpm",
+            Self::VirtInstall => "virt-install",
+            Self::Fio => "fio",
         }
     }
 
@@ -223,6 +236,10 @@ impl Tool {
             (Self::Bzip2, _) => "bzip2",
             (Self::Zip, _) => "zip",
             (Self::Age, _) => "age",
+            (Self::Swtpm, _) => "swtpm",
+            (Self::VirtInstall, Debian | Ubuntu) => "virtinst",
+            (Self::VirtInstall, _) => "virt-install",
+            (Self::Fio, _) => "fio",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",
             (Self::WireguardGo, Fedora | Arch) => return None,

@@ -72,7 +72,7 @@ impl State {
             Some(placement) => placement.node == node,
             None => self.definition(vm).placement.node == Some(node),
         };
-        let copied = self.vms_copied_to(node).filter(|vm| vm.image() == image);
+        let copied = self.vms_copied_to(node).filter(|vm| self.uses_image(vm, image));
         let vms: Vec<_> = self.vms_using(image).filter(needed_there).chain(copied).map(|vm| &vm.name).collect();
         if !vms.is_empty() {
             return Err(KeepReason::Used { vms: listed(vms.into_iter()) });

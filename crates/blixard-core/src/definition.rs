@@ -9,6 +9,7 @@ mod card;
 pub(crate) mod check;
 mod compare;
 mod cpu;
+mod hardware;
 mod lan_address;
 mod record;
 mod released;
@@ -30,6 +31,7 @@ pub use backup::{BackupPolicy, Retention, Schedule};
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::{Applies, Difference};
 pub use cpu::{CpuModel, OnHostShutdown};
+pub use hardware::{BootDevice, CardModel, CdDrive, DiskBus, Hardware, SystemUuid};
 pub use lan_address::{LanAddress, MacAddress};
 pub use record::Definitions;
 pub(crate) use record::{Fields, Record, Stored};
@@ -130,6 +132,9 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
     #[schemars(with = "OnHostShutdown")]
     pub on_host_shutdown: OnHostShutdown,
+    /// Virtual hardware.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hardware: Hardware,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -145,12 +150,15 @@ pub struct VolumeDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(max = limits::REPLICAS_MAX))]
     pub replicas: u8,
+    /// Image whose disk a new volume begins as a copy of. An existing volume ignores it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub image: Option<ImageName>,
 }
 
 impl VolumeDefinition {
     /// Creates the definition of a volume without replicas.
     pub fn new(name: VolumeName, size: Mebibytes) -> Self {
-        Self { name, size, replicas: 0 }
+        Self { name, size, replicas: 0, image: None }
     }
 }
 
@@ -184,6 +192,10 @@ pub struct FirstBoot {
     /// False to leave the guest unprepared for `blixard vm ssh`: no login for root, and no guest agent.
     #[serde(skip_serializing_if = "is_true")]
     pub login: bool,
+    /// False to give the guest no seed disk, so that cloud-init leaves an installed system as it is. It needs
+    /// `login: false`.
+    #[serde(skip_serializing_if = "is_true")]
+    pub enabled: bool,
 }
 
 /// Rules by which the scheduler chooses the node of a VM. A VM that has a node stays there when they change, until
@@ -260,6 +272,7 @@ impl VmDefinition {
             max_loss: None,
             cpu: None,
             on_host_shutdown: OnHostShutdown::default(),
+            hardware: Hardware::default(),
         }
     }
 
@@ -280,6 +293,7 @@ impl VmDefinition {
         for card in &mut clone.network_cards {
             (card.publish, card.ip, card.gateway, card.mac) = (Vec::new(), None, None, None);
         }
+        clone.hardware.uuid = None;
         clone.labels.retain(|key, _| !key.starts_with("blixard."));
         clone
     }
@@ -323,6 +337,7 @@ impl VmDefinition {
             ip: None,
             gateway: None,
             mac: None,
+            model: CardModel::Virtio,
         };
         self.network_cards.iter().find(|card| card.lan().is_none()).unwrap_or(&NONE)
     }
@@ -368,7 +383,7 @@ impl FirstBoot {
 
 impl Default for FirstBoot {
     fn default() -> Self {
-        Self { user_data: None, ssh_keys: Vec::new(), files: Vec::new(), login: true }
+        Self { user_data: None, ssh_keys: Vec::new(), files: Vec::new(), login: true, enabled: true }
     }
 }
 

@@ -258,7 +258,9 @@ impl State {
     pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskDuty> {
         let mut duties = BTreeSet::new();
         for (id, volume) in self.storage.volumes.iter().filter(|(_, volume)| volume.node == Some(me)) {
-            duties.extend((!volume.is_made).then_some(DiskDuty::Create(*id)));
+            let has_source =
+                volume.source.is_none_or(|id| self.images.get(&id).is_some_and(|it| it.holders.contains(&me)));
+            duties.extend((!volume.is_made && has_source).then_some(DiskDuty::Create(*id)));
             duties.extend(volume.vm.filter(|_| self.is_detaching(volume)).map(|vm| DiskDuty::Release(*id, vm)));
         }
 

@@ -26,8 +26,9 @@ const HELD_IMAGE_WORTH_PPM: u64 = 250_000;
 
 /// Key of the label that stands for a network in a refusal. Released programs know no other kinds of refusals.
 const NETWORK_LABEL: &str = "blixard.network";
-/// Keys that stand for a CPU model and for a cordon, in the same way.
+/// Keys that stand for a CPU model, a package and a cordon, in the same way.
 const CPU_LABEL: &str = "blixard.cpu";
+const PACKAGE_LABEL: &str = "blixard.package";
 const CORDON_LABEL: &str = "blixard.cordon";
 
 /// Resource of which a node has a limited amount.
@@ -109,7 +110,9 @@ impl RefusalReason {
     /// Returns the kind of the refusal, in words that are the same for every node that refuses a vm for this reason.
     pub fn kind(&self) -> String {
         match self {
-            Self::LabelMissing { key, .. } if [NETWORK_LABEL, CPU_LABEL, CORDON_LABEL].contains(&key.as_str()) => {
+            Self::LabelMissing { key, .. }
+                if [NETWORK_LABEL, CPU_LABEL, PACKAGE_LABEL, CORDON_LABEL].contains(&key.as_str()) =>
+            {
                 self.to_string()
             }
             Self::LabelMissing { key, wanted, .. } => format!("label {key}={wanted} required"),
@@ -143,6 +146,7 @@ impl fmt::Display for RefusalReason {
             Self::LabelMissing { key, wanted, .. } if key == CPU_LABEL => {
                 write!(f, "cannot run the CPU model {wanted}")
             }
+            Self::LabelMissing { key, wanted, .. } if key == PACKAGE_LABEL => write!(f, "lacks the package {wanted}"),
             Self::LabelMissing { key, .. } if key == CORDON_LABEL => f.write_str("is cordoned"),
             Self::LabelMissing { key, wanted, found: Some(found) } => {
                 write!(f, "label {key}={wanted} required, node has {key}={found}")
@@ -311,6 +315,10 @@ impl State {
         {
             return Err(lacks(CPU_LABEL, &model));
         }
+        let lacked = |definition| self.missing_package(node.id, definition);
+        if let Some(package) = lacked(&after.definition).filter(|package| lacked(&present) != Some(package)) {
+            return Err(lacks(PACKAGE_LABEL, &package));
+        }
         let more = after.vm.reserved().minus(before.reserved());
         check_resources(node.capacity.allocatable(), self.used_on(node.id), more)
     }
@@ -321,9 +329,10 @@ impl State {
         check_node(definition, node).and_then(|()| groups()).err()
     }
 
-    /// Checks that a node has the networks and the CPU model of a VM.
+    /// Checks that a node has the networks, the CPU model and the devices of a VM.
     pub(crate) fn check_devices(&self, node: NodeId, vm: &VmDefinition) -> Result<(), RefusalReason> {
         self.missing_cpu_model(node, vm).map_or(Ok(()), |model| Err(lacks(CPU_LABEL, &model)))?;
+        self.missing_package(node, vm).map_or(Ok(()), |package| Err(lacks(PACKAGE_LABEL, &package)))?;
         self.lans.missing(node, vm).map_or(Ok(()), |network| Err(lacks(NETWORK_LABEL, network)))
     }
 
@@ -365,14 +374,23 @@ impl State {
         Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
     }
 
-    /// Returns true if the node holds the vm's image, and false if it can fetch it. Refuses a node that can do neither.
+    /// Returns true if the node holds the vm's images, and false if it can fetch them. Refuses a node that can do neither.
     pub(crate) fn image_for(
         &self,
         node: &Node,
         vm: &Vm,
         is_reachable: impl Fn(&NodeId) -> bool,
     ) -> Result<bool, RefusalReason> {
-        let image = self.images.get(&vm.image()).ok_or(RefusalReason::ImageNowhere)?;
+        self.images_of(vm).try_fold(true, |holds, image| Ok(self.holds_image(node, image, &is_reachable)? && holds))
+    }
+
+    fn holds_image(
+        &self,
+        node: &Node,
+        image: crate::ImageId,
+        is_reachable: impl Fn(&NodeId) -> bool,
+    ) -> Result<bool, RefusalReason> {
+        let image = self.images.get(&image).ok_or(RefusalReason::ImageNowhere)?;
         if image.holders.contains(&node.id) {
             return Ok(true);
         }

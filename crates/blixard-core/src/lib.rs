@@ -25,6 +25,7 @@ mod definition_store;
 mod disk;
 mod disk_groups;
 mod document;
+mod encoding;
 mod fit;
 mod format;
 mod handover;
@@ -73,9 +74,10 @@ pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use definition::{
-    Allow, Applies, BackupPolicy, CardDefinition, CpuModel, DefineVm, Definitions, Difference, DiskDefinition,
-    FirstBoot, LanAddress, Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound, PlacementRules, Ports,
-    Publication, Retention, Rpo, Schedule, VmDefinition, VolumeDefinition,
+    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel, DefineVm, Definitions,
+    Difference, DiskBus, DiskDefinition, FirstBoot, Hardware, LanAddress, Listeners, MacAddress, Mebibytes, Network,
+    OnHostShutdown, Outbound, PlacementRules, Ports, Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition,
+    VolumeDefinition,
 };
 pub use disk::Disk;
 pub use disk_groups::{DiskDuty, DiskGroup, GroupDisk};
@@ -83,6 +85,7 @@ pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
     GuestPath, GuestPathError,
 };
+pub use encoding::decode_text;
 pub use fit::{Fit, RefusalReason, Resource};
 pub use format::DecodeError;
 pub use handover::RoundTrips;

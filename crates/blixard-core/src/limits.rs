@@ -99,6 +99,8 @@ pub const GUEST_ADDRESSES_MAX: usize = 4;
 pub const DISKS_MAX: usize = 1;
 /// Network cards of one VM. No driver attaches more.
 pub const NETWORK_CARDS_MAX: usize = 8;
+/// CD drives of one VM.
+pub const CDS_MAX: usize = 4;
 /// LANs of a cluster.
 pub const LANS_MAX: usize = 256;
 /// Rules that let other VMs connect to one VM.

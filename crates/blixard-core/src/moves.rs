@@ -132,6 +132,12 @@ pub struct Hypervisor {
     pub machine_types: Vec<String>,
     /// Named CPU models that guests can have.
     pub cpu_models: BTreeSet<String>,
+    /// True if the host has no `swtpm`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_tpm: bool,
+    /// True if the host has no UEFI firmware with Secure Boot and its keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_secure_boot: bool,
 }
 
 /// Request, decision or report about moves.

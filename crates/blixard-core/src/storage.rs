@@ -77,6 +77,9 @@ pub struct Volume {
     pub vm: Option<VmId>,
     /// Number of times that a VM has released it. Its content changes only while a VM has it.
     pub releases: u64,
+    /// Image that its file begins as a copy of, until the file is made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<crate::ImageId>,
 }
 
 /// State of a replica.

@@ -25,6 +25,11 @@ pub fn disk(bytes: &[u8]) -> Result<Vec<u8>, String> {
     inspect::inspect_content(&mut Cursor::new(bytes), bytes.len() as u64).map(|_| vec![]).map_err(message)
 }
 
+/// Decodes the description of another hypervisor's VM.
+pub fn foreign_vm(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    crate::ForeignVm::parse(&String::from_utf8_lossy(bytes)).map(|_| vec![])
+}
+
 /// Decodes a kernel, bzImage or ELF.
 pub fn kernel(bytes: &[u8]) -> Result<Vec<u8>, String> {
     kernel::inspect(&mut Cursor::new(bytes)).map(|_| vec![]).map_err(message)

@@ -91,6 +91,22 @@ pub trait Driver: Send + Sync {
         Err(GuestError::Unsupported)
     }
 
+    /// Creates the file of a volume as a copy of a complete image, unless it has one.
+    fn copy_to_volume(&self, _image: &crate::BaseDisk, _volume: &Volume) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Puts these images into the CD drives that a running guest has, and empties its other drives. Does nothing for what
+    /// already holds.
+    fn change_cds(&self, _vm: &str, cds: &[Option<crate::BaseDisk>]) -> Result<(), GuestError> {
+        if cds.is_empty() { Ok(()) } else { Err(GuestError::Unsupported) }
+    }
+
+    /// Sets the limits for the disks that a running guest has now. Each run begins without limits.
+    fn limit_disks(&self, _vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError> {
+        if limits == crate::DiskLimits::default() { Ok(()) } else { Err(GuestError::Unsupported) }
+    }
+
     /// Gives a running guest these volumes in these sizes, and leaves its others. Does nothing for what already holds.
     fn plug_volumes(&self, _vm: &str, _volumes: &[Volume]) -> Result<(), GuestError> {
         Err(GuestError::Unsupported)
@@ -159,7 +175,7 @@ pub trait Driver: Send + Sync {
         Ok(())
     }
 
-    /// Replaces the disks and the UEFI variables of a stopped VM by a point. Changes nothing before it has all pieces, and
+    /// Replaces the disks and the firmware files of a stopped VM by a point. Changes nothing before it has all pieces, and
     /// never a volume that the point lacks. A VM without files on this host then counts as stopped in the epoch and run
     /// of `launch`.
     fn restore_point(

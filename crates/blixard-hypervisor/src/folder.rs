@@ -34,6 +34,7 @@ pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
 pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
 pub(crate) const VARIABLES_FILE: &str = "uefi-vars.fd";
+pub(crate) const TPM_FILE: &str = "tpm-state";
 pub(crate) const MACHINE_FILE: &str = "machine.json";
 /// Empty file that exists while the guest's file systems may be frozen.
 pub(crate) const FROZEN_FILE: &str = "frozen";
@@ -141,6 +142,12 @@ pub(crate) struct Plan {
     /// True to suspend the guest when the host shuts down.
     #[serde(default)]
     pub(crate) suspends_with_host: bool,
+    /// Program that emulates the guest's TPM, if it has one.
+    #[serde(default)]
+    pub(crate) swtpm: Option<PathBuf>,
+    /// For each CD drive, the position of its image in `files`.
+    #[serde(default)]
+    pub(crate) cd_files: Vec<Option<u32>>,
 }
 
 /// State that a guard records while it runs.

@@ -3,11 +3,12 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use blixard_core::LanAddress;
-use blixard_core::limits::NETWORK_CARDS_MAX;
+use blixard_core::limits::{CDS_MAX, NETWORK_CARDS_MAX};
+use blixard_core::{CardModel, LanAddress};
 
 use crate::bridge::Port;
 use crate::devices::TAP_FD;
+use crate::hardware::LaunchHardware;
 use crate::permit::LeaseTerms;
 use crate::spec::{
     BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, MEMORY_MIB_MIN, PORTS_MAX, PortForward, Seed, SpecError, VCPUS_MAX,
@@ -74,6 +75,8 @@ pub struct Launch {
     pub resumes_run: Option<u64>,
     /// Id of the move that brings the guest from another host.
     pub arrival: Option<String>,
+    /// Optional hardware.
+    pub hardware: LaunchHardware,
 }
 
 /// Linux kernel that is started directly.
@@ -101,7 +104,7 @@ pub struct Disk {
     pub may_create: bool,
 }
 
-/// SCSI disk with a folder of its own, which a running guest can get and lose.
+/// Disk with a folder of its own. On a virtio bus, a running guest can get and lose it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Volume {
@@ -125,6 +128,8 @@ pub struct NetworkCard {
     pub router: Option<PathBuf>,
     /// LAN that the card is in, instead of both.
     pub lan: Option<Lan>,
+    /// Model that the guest sees.
+    pub model: CardModel,
 }
 
 /// Connection of a card to a bridge of the host.
@@ -168,6 +173,7 @@ impl Launch {
             suspends_with_host: false,
             resumes_run: None,
             arrival: None,
+            hardware: LaunchHardware::default(),
         }
     }
 
@@ -196,6 +202,7 @@ impl Launch {
             format!("a VM needs exactly 1 network card outside of LANs, and can have {NETWORK_CARDS_MAX} in all")
         })?;
         ensure(self.volumes.len() <= VOLUMES_MAX, "volumes", || format!("a VM can have {VOLUMES_MAX}"))?;
+        ensure(self.hardware.cds.len() <= CDS_MAX, "cds", || format!("a VM can have {CDS_MAX}"))?;
         let is_name = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
         ensure(self.cpu_model.iter().chain(&self.machine_type).all(is_name), "cpu_model", || "is not a name".into())?;
         self.disks.iter().try_for_each(Disk::validate)?;
@@ -220,7 +227,7 @@ impl Launch {
             paths.push(path);
             paths.extend(initrd);
         }
-        for image in self.images() {
+        for image in self.images().chain(self.hardware.cds.iter().flatten()) {
             paths.push(&image.path);
             paths.extend(image.lazy.as_ref().map(|lazy| &lazy.server));
         }
@@ -244,6 +251,12 @@ impl Launch {
     /// Returns the bases of the disks, then the CD.
     pub(crate) fn images(&self) -> impl Iterator<Item = &BaseDisk> {
         self.disks.iter().filter_map(|disk| disk.base.as_ref()).chain(&self.cdrom)
+    }
+
+    /// Returns the image in each CD drive.
+    pub(crate) fn cd_drives(&self) -> Vec<Option<BaseDisk>> {
+        let own = self.cdrom.iter().filter(|_| self.hardware.cds.is_empty()).cloned().map(Some);
+        own.chain(self.hardware.cds.iter().cloned()).collect()
     }
 
     /// Returns the image that the guest reads from a server, if there is one.
@@ -300,7 +313,7 @@ impl Lan {
 impl NetworkCard {
     /// Describes a card without published ports.
     pub fn new(mac: [u8; 6]) -> Self {
-        Self { mac, publish: vec![], router: None, lan: None }
+        Self { mac, publish: vec![], router: None, lan: None, model: CardModel::Virtio }
     }
 
     fn validate(&self) -> Result<(), SpecError> {

@@ -54,6 +54,7 @@
 //! | `control.sock`, `console.sock` | guard | its listening sockets |
 //! | `monitor.sock`, `agent.sock` | guard | listening sockets that it passes to the hypervisor |
 //! | `uefi-vars.fd` | driver, then the guest | variables of the UEFI firmware |
+//! | `tpm-state` | guard | the state of the TPM; `tpm/` has the working copy of a run |
 //! | `point`, `point.sock`, `frozen` | driver | nothing; they exist while a point is read, and while the guest may be frozen for it |
 //! | `departure`, `arrival` | driver | nothing, or the id of the move; they exist while the guest moves |
 //! | `memory.img`, `saved.json` | guard | memory and description of a suspended guest |
@@ -95,6 +96,7 @@ mod fake;
 mod folder;
 pub mod guard;
 mod guest;
+mod hardware;
 mod host;
 mod identity;
 mod launch;
@@ -115,10 +117,11 @@ mod root;
 pub mod router;
 mod seed;
 mod spec;
+mod tpm;
 
 pub use disk::{
-    BootNeeds, DiskFacts, InspectError, KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, raw_image,
-    unpack_disk,
+    BootNeeds, DiskFacts, ForeignCard, ForeignDisk, ForeignFiles, ForeignVm, InspectError, KernelFormat, flatten,
+    inspect_boot, inspect_disk, inspect_kernel, raw_image, unpack_disk,
 };
 pub use driver::migrator::Migrator;
 pub use driver::{
@@ -127,6 +130,7 @@ pub use driver::{
 };
 pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
+pub use hardware::{DiskLimits, LaunchHardware};
 pub use host::watchdog::{Watchdog, is_shutting_down};
 pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
 pub use launch::{Disk, Kernel, Lan, Launch, NetworkCard, Volume};
@@ -134,7 +138,7 @@ pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use migration::{Departure, GuestDescription};
 pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
 pub use permit::{LeaseTerms, PermitFile, boot_time_ms};
-pub use point::{CHUNK_BYTES, GuestActivity, Piece, Place, StoredDisk, Tracking};
+pub use point::{CHUNK_BYTES, FirmwareFile, FirmwareFiles, GuestActivity, Piece, Place, StoredDisk, Tracking};
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};
 pub use spec::{

@@ -76,7 +76,6 @@ pub(crate) struct Rights {
 /// Starts a hypervisor as a child of the guard. Its standard input is the machine monitor, and its standard output the
 /// serial console. Both are sockets without a path, so no other process can connect to them and no length limit
 /// applies. The hypervisor inherits `files` with their descriptor numbers.
-#[allow(unsafe_code)]
 pub(crate) fn spawn_hypervisor(
     program: &Path,
     argv: &[String],
@@ -85,12 +84,33 @@ pub(crate) fn spawn_hypervisor(
     files: Vec<OwnedFd>,
     rights: &Rights,
 ) -> io::Result<Child> {
+    confined(program, files, rights).args(argv).stdin(monitor).stdout(serial).stderr(Stdio::piped()).spawn()
+}
+
+/// Starts the emulator of a device, confined like a hypervisor.
+pub(crate) fn spawn_emulator(
+    program: &Path,
+    arguments: &[&str],
+    files: Vec<OwnedFd>,
+    rights: &Rights,
+) -> io::Result<Child> {
+    confined(program, files, rights)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+}
+
+/// Returns a command with these rights and files, whose process ends with the calling thread.
+#[allow(unsafe_code)]
+fn confined(program: &Path, files: Vec<OwnedFd>, rights: &Rights) -> Command {
     let guard = nix::unistd::getpid();
     let rights = rights.clone();
     let mut command = Command::new(program);
     // The hypervisor's user has no access to the vm's folder. All files that it needs are already open.
     command.current_dir("/");
-    command.args(argv).stdin(monitor).stdout(serial).stderr(Stdio::piped());
+
     // The node's environment may hold secrets, so the hypervisor does not inherit it.
     command.env_clear().env("LC_ALL", "C");
     if let Some(path) = std::env::var_os("PATH") {
@@ -117,7 +137,7 @@ pub(crate) fn spawn_hypervisor(
             Ok(())
         });
     }
-    command.spawn()
+    command
 }
 
 /// Signals that ask a process to end.

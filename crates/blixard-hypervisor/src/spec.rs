@@ -26,6 +26,9 @@ pub const SSH_KEYS_BYTES_MAX: usize = 128 * 1024;
 pub const SEED_FILES_BYTES_MAX: usize = 256 * 1024;
 /// Maximum disk size: 64 TiB. The level-one table of such a qcow2 image takes 1 MiB with clusters of 64 KiB.
 pub const DISK_BYTES_MAX: u64 = 64 << 40;
+/// Most memory in which QEMU keeps the tables of one qcow2 file. It covers a disk of 4 TiB. QEMU takes only as much as the
+/// tables in use need, and frees those that were unused for ten minutes.
+pub(crate) const L2_CACHE_BYTES: u64 = 1 << 30;
 
 /// Disk image that is only read. The vm writes to an overlay on top of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

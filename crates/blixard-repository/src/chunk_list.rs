@@ -16,7 +16,7 @@ use blixard_hypervisor::CHUNK_BYTES;
 use crate::damaged;
 
 pub(crate) const DISK: &str = "disk0";
-pub(crate) const VARIABLES: &str = "uefi-vars.fd";
+
 /// Beginning of the name of a volume, before its serial number.
 const VOLUME: &str = "volume-";
 /// Most chunks of a point, which are 4 TiB. Their list takes about 400 MiB of memory.

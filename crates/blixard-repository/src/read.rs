@@ -6,16 +6,16 @@ use std::io;
 use blake3::Hash;
 use blixard_hypervisor::{CHUNK_BYTES, Piece};
 
-use crate::chunk_list::{VARIABLES, disk_name};
+use crate::chunk_list::disk_name;
 use crate::workers::in_order;
 use crate::{ImageFile, PointManifest, Progress, VmStore, damaged, is_damage};
 
 impl VmStore {
-    /// Returns the pieces of a point, with the disks that `is_wanted` selects by their serial numbers. The UEFI variables
+    /// Returns the pieces of a point, with the disks that `is_wanted` selects by their serial numbers. The firmware files
     /// belong to the VM's own disk. The caller must stop at the first error.
     ///
     /// # Errors
-    /// When the list of chunks or the UEFI variables cannot be read.
+    /// When the list of chunks or the firmware files cannot be read.
     pub fn pieces(
         &self,
         manifest: &PointManifest,
@@ -23,8 +23,12 @@ impl VmStore {
         progress: &Progress,
     ) -> io::Result<impl Iterator<Item = io::Result<Piece>> + use<>> {
         let mut list = self.chunk_list(manifest)?;
-        let variables = list.0.get(VARIABLES).filter(|_| is_wanted(None)).and_then(|file| file.hashes().next());
-        let variables = variables.map(|hash| self.chunk(hash).map(Piece::Variables)).transpose()?;
+        let mut firmware = Vec::new();
+        for file in blixard_hypervisor::FirmwareFile::ALL.iter().filter(|_| is_wanted(None)) {
+            if let Some(hash) = list.0.get(file.name()).and_then(|listed| listed.hashes().next()) {
+                firmware.push(Piece::Firmware(*file, self.chunk(hash)?));
+            }
+        }
         let volumes: Vec<_> =
             list.disks().filter(|(volume, _)| is_wanted(*volume)).map(|(it, _)| it.map(str::to_owned)).collect();
 
@@ -41,7 +45,7 @@ impl VmStore {
             };
             [Ok(head)].into_iter().chain(in_order(disk.chunks.into_iter().map(read), &progress))
         };
-        let pieces = variables.into_iter().map(Ok).chain(volumes.into_iter().flat_map(disk));
+        let pieces = firmware.into_iter().map(Ok).chain(volumes.into_iter().flat_map(disk));
         Ok(pieces.map(move |piece| piece.and_then(|piece| counter.count(&piece).map(|()| piece))))
     }
 

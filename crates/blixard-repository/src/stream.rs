@@ -5,7 +5,7 @@
 
 use std::io;
 
-use blixard_hypervisor::{CHUNK_BYTES, Piece};
+use blixard_hypervisor::{CHUNK_BYTES, FirmwareFile, Piece};
 
 use crate::compression::{compress, decompress};
 use crate::damaged;
@@ -18,6 +18,7 @@ const DATA: u8 = 4;
 const ZEROS: u8 = 5;
 const CHANGED_DISK: u8 = 6;
 const PART: u8 = 7;
+const TPM: u8 = 8;
 /// Bit of the kind of a frame whose content is compressed with zstd.
 const COMPRESSED: u8 = 0x80;
 
@@ -35,7 +36,8 @@ pub fn encode(piece: &Piece) -> io::Result<Vec<u8>> {
         smaller.map_or_else(|| frame(kind, number, content), |packed| frame(kind | COMPRESSED, number, &packed))
     };
     Ok(match piece {
-        Piece::Variables(content) => compressed(VARIABLES, 0, content),
+        Piece::Firmware(FirmwareFile::Variables, content) => compressed(VARIABLES, 0, content),
+        Piece::Firmware(FirmwareFile::Tpm, content) => compressed(TPM, 0, content),
         Piece::Disk { volume, bytes, chunks, is_incremental } => {
             let content = [&chunks.to_be_bytes(), volume.as_deref().unwrap_or_default().as_bytes()].concat();
             frame(if *is_incremental { CHANGED_DISK } else { DISK }, *bytes, &content)
@@ -76,7 +78,8 @@ pub fn decode(read_exact: &mut dyn FnMut(&mut [u8]) -> io::Result<()>) -> io::Re
     Ok(Some(match kind[0] & !COMPRESSED {
         END => return Ok(None),
         FAILURE => return Err(io::Error::other(String::from_utf8_lossy(&content))),
-        VARIABLES => Piece::Variables(content),
+        VARIABLES => Piece::Firmware(FirmwareFile::Variables, content),
+        TPM => Piece::Firmware(FirmwareFile::Tpm, content),
         kind @ (DISK | CHANGED_DISK) => {
             let (chunks, serial) = content.split_first_chunk().ok_or_else(malformed)?;
             let volume = Some(String::from_utf8_lossy(serial).into_owned()).filter(|serial| !serial.is_empty());

@@ -71,7 +71,7 @@ impl Bench {
                 .clone()
                 .filter(|(mark, _)| since.get(&None) == Some(&mark.to_string()))
                 .map(|(_, changed)| changed);
-            sink(Piece::Variables(vec![number; 100]))?;
+            sink(Piece::Firmware(blixard_hypervisor::FirmwareFile::Tpm, vec![number; 100]))?;
             sink(Piece::Disk {
                 volume: None,
                 bytes: self.disk.len() as u64,
@@ -107,7 +107,7 @@ impl Bench {
         let mut disk = Vec::new();
         for piece in self.store.pieces(&self.store.manifest(id(number))?, &|_| true, &unlimited())? {
             match piece? {
-                Piece::Variables(content) => assert_eq!(content, [number; 100]),
+                Piece::Firmware(blixard_hypervisor::FirmwareFile::Tpm, content) => assert_eq!(content, [number; 100]),
                 Piece::Disk { bytes, .. } => disk = vec![0; bytes as usize],
                 Piece::Data(chunk, content) => disk[chunk as usize * MIB..][..content.len()].copy_from_slice(&content),
                 _ => {}
@@ -174,7 +174,7 @@ fn only_changes_are_read_and_only_new_content_is_stored() {
     let mut bench = Bench::new();
     [(0, 1), (1, 1), (2, 2)].into_iter().for_each(|(chunk, byte)| bench.fill(chunk, byte));
     let first = bench.write(1, usize::MAX).unwrap();
-    // The image, the variables, and two chunks of the disk.
+    // The image, the TPM's state, and two chunks of the disk.
     assert_eq!((first.point.data_bytes, bench.count("chunks")), (3 << 20, 4));
 
     bench.fill(5, 3);

@@ -11,7 +11,7 @@ use blake3::Hash;
 use blixard_core::{BlobHash, Mebibytes, PointVolume};
 use blixard_hypervisor::{CHUNK_BYTES, Piece};
 
-use crate::chunk_list::{CHUNKS_MAX, ChunkList, DISK, ListedFile, VARIABLES, disk_name};
+use crate::chunk_list::{CHUNKS_MAX, ChunkList, DISK, ListedFile, disk_name};
 use crate::store::{CHUNKS, DAMAGED, POINTS};
 use crate::workers::Workers;
 use crate::{ImageFile, PointManifest, Progress, VmStore, context, is_damage};
@@ -110,9 +110,9 @@ impl Writer<'_> {
     fn add_piece(&mut self, piece: Piece) -> io::Result<()> {
         self.progress.count(&piece)?;
         match piece {
-            Piece::Variables(content) => {
-                self.file(VARIABLES).bytes = content.len() as u64;
-                if content.is_empty() { Ok(()) } else { self.add_chunk(VARIABLES, 0, content) }
+            Piece::Firmware(file, content) => {
+                self.file(file.name()).bytes = content.len() as u64;
+                if content.is_empty() { Ok(()) } else { self.add_chunk(file.name(), 0, content) }
             }
             Piece::Disk { volume, bytes, chunks, is_incremental } => {
                 let name = disk_name(volume.as_deref());

@@ -13,6 +13,7 @@ mod etcd;
 mod failover;
 mod failover_vm;
 mod formation;
+mod guest_disk;
 mod guest_net;
 mod hop;
 mod idle;
@@ -22,6 +23,7 @@ mod limit;
 mod load;
 mod login;
 mod logs;
+mod memory;
 mod migrate;
 mod reach;
 mod replicate;
@@ -175,6 +177,16 @@ const BENCHES: &[Bench] = &[
         name: "guest-net",
         about: "traffic of guests to the outside and between hosts, compared with QEMU, passt, NAT and wireguard-go; needs root",
         run: guest_net::run,
+    },
+    Bench {
+        name: "guest-disk",
+        about: "fio in a guest, and the same block options without one, compared with those of libvirt and Proxmox",
+        run: guest_disk::run,
+    },
+    Bench {
+        name: "memory",
+        about: "memory of ten guests after each has used and freed 1 GiB, compared with one without a balloon",
+        run: memory::run,
     },
     Bench {
         name: "migrate",

@@ -155,7 +155,7 @@ fn write_control(tree: &Tree, source: &Path, version: &str) -> Result<()> {
     let libc = libc_version(&tree.root.join("usr/bin/blixard"))?;
     let text = format!(
         "Package: blixard\nVersion: {version}\nArchitecture: {ARCHITECTURE}\nMaintainer: {MAINTAINER}\nInstalled-Size: {}\n\
-         Depends: libc6 (>= {libc}), libgcc-s1, {DEPENDS}\nRecommends: bzip2, ca-certificates, openssh-client, ovmf, xz-utils, zstd\n\
+         Depends: libc6 (>= {libc}), libgcc-s1, {DEPENDS}\nRecommends: bzip2, ca-certificates, openssh-client, ovmf, swtpm, xz-utils, zstd\n\
          Section: admin\nPriority: optional\nDescription: {DESCRIPTION}\n",
         bytes.div_ceil(1024)
     );

@@ -45,6 +45,16 @@ pub(super) fn archive(folder: &Path, refresh: bool) -> Result<Vec<u8>> {
     cpio::archive(&tree)
 }
 
+/// Builds an archive with a program of this machine, and a script that the guest runs at the end of its boot.
+pub(crate) fn archive_with(program: &Path, script: &str) -> Result<Vec<u8>> {
+    let mut tree = Tree::new();
+    for file in libraries(program, Path::new("/"))?.into_iter().chain([program.to_owned()]) {
+        add(&mut tree, &file, 0o755, fs::read(&file).with_context(|| format!("read {}", file.display()))?);
+    }
+    add(&mut tree, Path::new("/etc/rc.local"), 0o644, script.into());
+    cpio::archive(&tree)
+}
+
 /// Returns the loader and the libraries of a program, from the unpacked packages or from this machine.
 fn libraries(program: &Path, root: &Path) -> Result<Vec<PathBuf>> {
     let folders = std::env::join_paths(LIBRARY_FOLDERS.map(|folder| root.join(folder)))?;

@@ -24,6 +24,7 @@ mod packages;
 pub(crate) mod qmp;
 
 pub(crate) use boot_check::page;
+pub(crate) use login::archive_with;
 
 use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result, bail};

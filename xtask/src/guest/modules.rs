@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Modules for the guest's disk, network, entropy, console channel and power button. Each must exist as a file or be
+/// Modules for the guest's disk, network, entropy, console channel, balloon and power button. Each must exist as a file or be
 /// built into the kernel.
 const REQUIRED: &[&str] = &[
     "virtio_mmio",
@@ -19,6 +19,7 @@ const REQUIRED: &[&str] = &[
     "virtio_net",
     "virtio_rng",
     "virtio_console",
+    "virtio_balloon",
     "button",
     "evdev",
     "ext4",

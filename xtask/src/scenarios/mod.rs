@@ -1,4 +1,5 @@
-//! `cargo xtask boot`, `access`, `networks`, `ansible`, `backups` and `replicas`: use guests and tools that others have built, as a new user would.
+//! `cargo xtask boot`, `access`, `networks`, `hardware`, `ansible`, `backups` and `replicas`: use guests and tools that
+//! others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
@@ -22,18 +23,24 @@ const SERVERS: &str = include_str!("servers.sh");
 
 /// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages.
 pub fn boot() -> Result<()> {
-    run_with_debian("packages", include_str!("packages.sh"))?;
-    run_with_debian("debian", include_str!("debian.sh"))
+    run_with_debian("packages", include_str!("packages.sh"), &[])?;
+    run_with_debian("debian", include_str!("debian.sh"), &[])
 }
 
 /// Tests shells, copies and the guest agent with a Debian guest, through a node that does not run it.
 pub fn access() -> Result<()> {
-    run_with_debian("access", include_str!("access.sh"))
+    run_with_debian("access", include_str!("access.sh"), &[])
 }
 
 /// Tests the cards of a Debian guest in a LAN.
 pub fn networks() -> Result<()> {
-    run_with_debian("networks", include_str!("networks.sh"))
+    run_with_debian("networks", include_str!("networks.sh"), &[])
+}
+
+/// Tests imported VMs, CDs, Secure Boot and the TPM with Debian guests.
+pub fn hardware() -> Result<()> {
+    prepare(setup::HARDWARE)?;
+    run_with_debian("hardware", include_str!("hardware.sh"), &["linux-image-amd64", "tpm2-tools"])
 }
 
 /// Reaches two tiny guests with Ansible, through the output of `blixard inventory`.
@@ -88,10 +95,10 @@ fn prepare(tools: &[setup::Tool]) -> Result<()> {
     setup::install_missing(tools)
 }
 
-/// Runs a scenario that has Debian's image and servers.
-fn run_with_debian(name: &str, script: &str) -> Result<()> {
+/// Runs a scenario that has Debian's image with further packages, and Debian's servers.
+fn run_with_debian(name: &str, script: &str, further: &[&str]) -> Result<()> {
     prepare(setup::SCENARIOS)?;
-    let (image, packages) = (cloud::image(cloud::RELEASE, &[])?, guest::bootable_packages()?);
+    let (image, packages) = (cloud::image(cloud::RELEASE, further)?, guest::bootable_packages()?);
     run(name, &[SERVERS, script].concat(), &[("IMAGE", image.disk), ("MIRROR", image.mirror), ("PACKAGES", packages)])
 }
 

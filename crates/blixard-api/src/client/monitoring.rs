@@ -32,6 +32,14 @@ impl Client {
         self.call(Method::POST, &format!("/v1/dashboard/links?node={node}"), None::<&()>).await
     }
 
+    /// Returns the resources that VMs use now. It lacks those on nodes that do not answer within a second.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn usage(&self) -> Result<Vec<crate::UsageView>, ClientError> {
+        self.get("/v1/usage").await
+    }
+
     /// Returns the figures of a node over the last `span`, at most two days.
     ///
     /// # Errors

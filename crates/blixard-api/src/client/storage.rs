@@ -29,6 +29,11 @@ impl Client {
         self.call(Method::PUT, &format!("/v1/volumes/{name}"), Some(request)).await
     }
 
+    /// Creates an image for CD drives and volumes from an uploaded disk, which need not boot.
+    pub async fn add_data_image(&self, request: &crate::AddImage) -> Result<crate::ImageView, ClientError> {
+        self.call(Method::POST, "/v1/images?data=true", Some(request)).await
+    }
+
     /// Deletes a volume that no VM has, with its replicas.
     pub async fn delete_volume(&self, name: &VolumeName) -> Result<(), ClientError> {
         self.call(Method::DELETE, &format!("/v1/volumes/{name}"), None::<&()>).await

@@ -1,6 +1,6 @@
 //! Key figures of a node or a vm over the last two days.
 
-use blixard_core::UnixMs;
+use blixard_core::{UnixMs, VmId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -30,4 +30,25 @@ pub struct SampleView {
     pub sent_bytes_per_s: Option<u64>,
     /// Traffic to the node from other nodes and from clients; `null` for a vm.
     pub received_bytes_per_s: Option<u64>,
+}
+
+/// Resources of its host that a VM uses now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UsageView {
+    /// Id of the VM.
+    pub vm: VmId,
+    /// Busy time of its processors within the last minute, in thousandths of all of them; `null` unless it runs.
+    pub cpu_permille: Option<u64>,
+    /// Memory of its hypervisor; `null` unless it runs.
+    pub memory_bytes: Option<u64>,
+    /// Space of its own files, without its image, volumes and snapshots.
+    pub disk_bytes: u64,
+}
+
+impl UsageView {
+    /// Describes a VM that does not run.
+    pub fn new(vm: VmId, disk_bytes: u64) -> Self {
+        Self { vm, cpu_permille: None, memory_bytes: None, disk_bytes }
+    }
 }

@@ -72,6 +72,9 @@ pub struct PutVolume {
     /// Number of its replicas. Without a value, a new volume has none, and an existing one keeps its number.
     #[schemars(range(max = blixard_core::limits::REPLICAS_MAX))]
     pub replicas: Option<u8>,
+    /// Image whose disk a new volume begins as a copy of.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<blixard_core::ImageName>,
     /// True to refuse the request if the volume exists.
     pub only_new: bool,
     /// True to check the request, and change nothing.

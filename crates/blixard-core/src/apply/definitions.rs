@@ -118,6 +118,7 @@ impl State {
         check_limit(self.vms.len(), VMS_MAX, "vms")?;
         self.check_volumes(id, None, &definition)?;
         self.check_cards(id, &definition)?;
+        self.check_cds(&definition)?;
         Ok(Record::new(id, definition, image, files, UnixMs(0)))
     }
 
@@ -133,6 +134,7 @@ impl State {
         self.check_policy(&definition)?;
         self.check_volumes(before.id, before.placement.map(|placement| placement.node), &definition)?;
         self.check_cards(before.id, &definition)?;
+        self.check_cds(&definition)?;
         let mut record = Record::replacing(before, definition, files);
 
         let (to, reserved) = (record.definition.size(), before.reserved_size());
@@ -217,6 +219,17 @@ impl State {
             Applies::Now if property == "volumes" && vm.may_have_guest() && self.loses_volume(vm, new) => {
                 (Applies::Now, Some("a guest keeps a volume while it may have it mounted".to_owned()))
             }
+            Applies::Now if property == "hardware.cds" && self.changes_drives(vm, new) => {
+                (Applies::NextStart, Some("a running guest keeps its number of drives".to_owned()))
+            }
+            Applies::NextStart
+                if property == "hardware.secure_boot" && !is_blank && new.hardware.secure_boot == Some(true) =>
+            {
+                (
+                    Applies::NextStart,
+                    Some("UEFI variables without keys are replaced, with their boot entries".to_owned()),
+                )
+            }
             Applies::FirstBoot if vm.has_been_started() => (
                 Applies::FirstBoot,
                 Some("the guest has had its first boot, which cloud-init does not repeat".to_owned()),
@@ -235,6 +248,11 @@ impl State {
         };
         (difference.applies, difference.note) = (applies, note);
         Ok(())
+    }
+
+    fn changes_drives(&self, vm: &Vm, new: &VmDefinition) -> bool {
+        let drives = |definition: &VmDefinition| definition.hardware.cds.len().max(self.boot_mode(vm).cdrom.into());
+        vm.may_have_guest() && drives(&self.definition(vm)) != drives(new)
     }
 
     fn gets_first_lan(&self, vm: &Vm, new: &VmDefinition) -> bool {
@@ -294,6 +312,15 @@ impl State {
             };
         }
 
+        let (hardware, present) = (&mut definition.hardware, before.map(|vm| self.definition(vm)));
+        match present {
+            Some(present) => {
+                hardware.balloon = hardware.balloon.or(present.hardware.balloon);
+                hardware.secure_boot = hardware.secure_boot.or(present.hardware.secure_boot);
+            }
+            None => hardware.balloon = hardware.balloon.or((self.level >= FeatureLevel::THIRD).then_some(true)),
+        }
+
         let known = || command.files.iter().chain(before.map_or(&[][..], Vm::config_files));
         let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {
             Some(file) => Ok(file.clone()),
@@ -302,6 +329,10 @@ impl State {
         limits::at_most("files from documents", definition.first_boot.files.len(), limits::CONFIG_FILES_MAX)?;
         let files = definition.first_boot.files.iter().map(file).collect::<Result<_, _>>()?;
         Ok((image, definition, files))
+    }
+
+    fn check_cds(&self, definition: &VmDefinition) -> Result<(), Rejection> {
+        definition.hardware.cd_images().try_for_each(|name| self.disk_image_named(name).map(drop))
     }
 
     fn check_pin(&self, definition: &VmDefinition) -> Result<(), Rejection> {

@@ -44,6 +44,12 @@ impl State {
             let vms = listed(self.vms_using(id).map(|vm| &vm.name));
             return Err(Rejection::ImageInUse { image: image.name.clone(), vms });
         }
+        if let Some(volume) = self.volumes_awaiting(id).next() {
+            let (image, volume) = (&image.name, &volume.definition.name);
+            return Err(Rejection::Impossible(format!(
+                "volume {volume} is not yet copied from image {image}: attach it to a VM, or delete it"
+            )));
+        }
         self.forget_image(id);
         Ok(Answer::Done)
     }

@@ -22,7 +22,8 @@ fn check_reason(reason: &str) -> Checked {
 }
 
 fn check_hypervisor(hypervisor: &Hypervisor) -> Checked {
-    let Hypervisor { accelerator, version, processor, machine_types, cpu_models } = hypervisor;
+    let Hypervisor { accelerator, version, processor, machine_types, cpu_models, lacks_tpm: _, lacks_secure_boot: _ } =
+        hypervisor;
     limits::at_most("machine types and CPU models", machine_types.len() + cpu_models.len(), HYPERVISOR_NAMES_MAX)?;
     let mut texts = machine_types.iter().chain(cpu_models).chain([accelerator, version, processor]);
     texts.try_for_each(|text| limits::at_most("bytes in a name", text.len(), HYPERVISOR_TEXT_BYTES_MAX))

@@ -176,7 +176,7 @@ impl State {
             }
         }
         for image in lost {
-            if self.vms_using(image).next().is_none() {
+            if self.vms_using(image).next().is_none() && self.volumes_awaiting(image).next().is_none() {
                 self.forget_image(image);
             }
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit};
 use crate::{
-    Answer, DiskId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica, State, UnixMs, Vm,
+    Answer, DiskId, ImageId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica, State, UnixMs, Vm,
     VmDefinition, VmId, VmName, Volume, VolumeDefinition, VolumeName,
 };
 
@@ -35,6 +35,7 @@ impl State {
             if is_taken || self.vms.contains_key(&VmId(id.0)) {
                 return limits::invalid(format!("a disk with the id {id} exists already"));
             }
+            self.source_of(definition)?;
             return check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes");
         };
 
@@ -49,15 +50,38 @@ impl State {
 
     pub(super) fn define_volume(&mut self, id: DiskId, definition: &VolumeDefinition, at: UnixMs) -> Outcome {
         self.check_volume(id, definition)?;
+        let stored = VolumeDefinition { image: None, ..definition.clone() };
         match self.storage.volumes.get_mut(&id) {
-            Some(volume) => volume.definition = definition.clone(),
-            None => self.add_volume(id, definition.clone(), definition.name.clone(), at),
+            Some(volume) => volume.definition = stored,
+            None => self.add_volume(id, stored, definition.name.clone(), self.source_of(definition)?, at),
         }
         Ok(Answer::Done)
     }
 
-    fn add_volume(&mut self, id: DiskId, definition: VolumeDefinition, serial: VolumeName, created_at: UnixMs) {
-        let volume = Volume { definition, serial, created_at, node: None, is_made: false, vm: None, releases: 0 };
+    /// Returns the image that a new volume is a copy of, if it fits.
+    fn source_of(&self, definition: &VolumeDefinition) -> Result<Option<ImageId>, Rejection> {
+        let Some(name) = &definition.image else { return Ok(None) };
+        let image = self.disk_image_named(name)?;
+        let mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+        if definition.size.0 < mib {
+            return impossible(format!(
+                "image {name} does not fit into {}: choose at least {mib} MiB",
+                definition.size
+            ));
+        }
+        Ok(Some(image.id))
+    }
+
+    fn add_volume(
+        &mut self,
+        id: DiskId,
+        definition: VolumeDefinition,
+        serial: VolumeName,
+        source: Option<ImageId>,
+        created_at: UnixMs,
+    ) {
+        let volume =
+            Volume { definition, serial, created_at, node: None, is_made: false, vm: None, releases: 0, source };
         self.storage.volumes.insert(id, volume);
     }
 
@@ -158,7 +182,8 @@ impl State {
     }
 
     pub(super) fn report_made(&mut self, id: DiskId, node: NodeId) -> Outcome {
-        self.volume_on(id, node)?.is_made = true;
+        let volume = self.volume_on(id, node)?;
+        (volume.is_made, volume.source) = (true, None);
         Ok(Answer::Done)
     }
 
@@ -228,7 +253,7 @@ impl State {
                 self.remove_new_volumes(&names);
                 return Err(rejection);
             }
-            self.add_volume(id, definition, serial.clone(), at);
+            self.add_volume(id, definition, serial.clone(), None, at);
             names.push(name);
         }
         Ok(names)

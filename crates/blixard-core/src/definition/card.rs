@@ -7,8 +7,8 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::text::{self, Text, shortened};
-use super::{LanAddress, MacAddress, is_default};
+use super::text::{self, Text, shortened, traits_from_text};
+use super::{CardModel, LanAddress, MacAddress, is_default};
 use crate::{LanName, Node, NodeId, Protocol, PublishedPort, VmDefinition, VmId, VmName, limits};
 
 const PUBLICATION_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?(@.+)?$";
@@ -46,10 +46,14 @@ pub struct CardDefinition {
     /// Default gateway of a card with a static address.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: Option<Ipv4Addr>,
-    /// Hardware address of a card in a LAN. Without a value, a random one that stays as long as the VM.
+    /// Hardware address. Without a value, a random one that stays as long as the VM.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
     #[schemars(with = "Option<String>", regex(pattern = "^([0-9a-f]{2}:){5}[0-9a-f]{2}$"))]
     pub mac: Option<MacAddress>,
+    /// Model of the card: `virtio`, or `e1000e` for a guest without that driver.
+    #[serde(skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "String", regex(pattern = "^(virtio|e1000e)$"))]
+    pub model: CardModel,
 }
 
 /// Network that a card is connected to.
@@ -328,26 +332,10 @@ impl Text for Allow {
     }
 }
 
-macro_rules! display_as_text {
-    ($($type:ty),*) => {$(
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&self.text())
-            }
-        }
-    )*};
+impl fmt::Display for Publication {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.text())
+    }
 }
-display_as_text!(Network, Outbound, Publication, Ports, Allow, LanAddress, MacAddress);
 
-macro_rules! parse_as_text {
-    ($($type:ty),*) => {$(
-        impl FromStr for $type {
-            type Err = String;
-
-            fn from_str(text: &str) -> Result<Self, String> {
-                Self::parse(text)
-            }
-        }
-    )*};
-}
-parse_as_text!(Network, Outbound, Ports, Allow, LanAddress, MacAddress);
+traits_from_text!(Network, Outbound, Ports, Allow, LanAddress, MacAddress);

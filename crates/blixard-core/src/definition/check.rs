@@ -2,11 +2,14 @@
 
 use super::{CardDefinition, FirstBoot, Publication, VmDefinition};
 use crate::limits::{
-    CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
+    CDS_MAX, CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
     NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX,
     VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid, labels, text, word,
 };
-use crate::{ConfigFile, Image, ImageKind};
+use crate::{ConfigFile, DiskBus, Firmware, Image, ImageKind, OnHostShutdown};
+
+/// Highest limit of the disks' bandwidth.
+const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
 
 /// Checks a complete definition, with the content of its files and its image.
 pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image: &Image) -> Checked {
@@ -39,18 +42,57 @@ pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image:
         word("the anti-affinity group", group, WORD_CHARS_MAX)?;
     }
 
-    if (definition.firmware.is_some() || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
+    let needs_firmware = definition.firmware.is_some() || definition.hardware.secure_boot.is_some();
+    if (needs_firmware || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
         return invalid(kernel_has_no_firmware(image));
     }
     at_most("volumes", definition.volumes.len(), VOLUMES_PER_VM_MAX)?;
     at_most("replicas", definition.replicas.into(), REPLICAS_MAX)?;
-    if definition.ha && definition.on_host_shutdown == crate::OnHostShutdown::Suspend {
+    if definition.ha && definition.on_host_shutdown == OnHostShutdown::Suspend {
         return invalid(
             "a VM with --ha leaves a host that shuts down, so it cannot be suspended there: choose one".into(),
         );
     }
+    hardware(definition)?;
+    seed_disk(definition)?;
     labels(&definition.labels)?;
     description(&definition.description)
+}
+
+fn hardware(definition: &VmDefinition) -> Checked {
+    let hardware = &definition.hardware;
+    at_most("CD drives", hardware.cds.len(), CDS_MAX)?;
+    let problems = [
+        (
+            hardware.secure_boot == Some(true) && definition.firmware == Some(Firmware::Bios),
+            "Secure Boot needs UEFI: add --firmware uefi, or --secure-boot=off",
+        ),
+        (hardware.tpm && definition.disks.is_empty(), "the state of a TPM is kept with the VM's disk: add --disk"),
+        (
+            hardware.huge_pages && !definition.memory.0.is_multiple_of(2),
+            "huge pages have 2 MiB: choose an even number of MiB of memory",
+        ),
+        (
+            hardware.disk_bus == DiskBus::Nvme && definition.on_host_shutdown == OnHostShutdown::Suspend,
+            "QEMU cannot suspend a guest with NVMe: choose another --disk-bus, or --on-host-shutdown shutdown",
+        ),
+        (hardware.disk_iops == Some(0), "a limit of 0 operations would stop the guest: choose at least 1"),
+        (
+            hardware.disk_bandwidth.is_some_and(|mib| !(1..=BANDWIDTH_MIB_MAX).contains(&mib.0)),
+            "this limit of the disks' bandwidth is not possible: choose 1M to 1T",
+        ),
+    ];
+    problems.into_iter().find(|(holds, _)| *holds).map_or(Ok(()), |(_, problem)| invalid(problem.into()))
+}
+
+/// Checks that a VM without a seed disk has nothing that would be on it.
+fn seed_disk(definition: &VmDefinition) -> Checked {
+    let without_seed = FirstBoot { enabled: false, login: false, ..FirstBoot::default() };
+    let has_address = definition.network_cards.iter().any(|card| card.ip.is_some());
+    if !definition.first_boot.enabled && (definition.first_boot != without_seed || has_address) {
+        return invalid("without cloud-init, a VM has no user data, keys, files, login or static address: remove them, or add --cloud-init".into());
+    }
+    Ok(())
 }
 
 pub(crate) fn kernel_has_no_firmware(image: &Image) -> String {
@@ -87,7 +129,7 @@ fn lan_card(card: &CardDefinition) -> Checked {
 }
 
 fn main_card(card: &CardDefinition) -> Checked {
-    if card.ip.is_some() || card.gateway.is_some() || card.mac.is_some() {
+    if card.ip.is_some() || card.gateway.is_some() {
         return invalid("only a card in a LAN has addresses of your choice: add --net with the name of a LAN".into());
     }
     publish(&card.publish)?;

@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::text::Text;
-use super::{CardDefinition, DiskDefinition, FirstBoot, Network, PlacementRules, VmDefinition};
-use crate::BlobHash;
+use super::{CardDefinition, DiskDefinition, FirstBoot, Hardware, Network, PlacementRules, VmDefinition};
+use crate::{BlobHash, CardModel};
 
 /// Time at which a change of a property takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -124,7 +124,7 @@ impl VmDefinition {
             cdrom,
             screen,
             lazy,
-            first_boot: FirstBoot { user_data, ssh_keys, files, login },
+            first_boot: FirstBoot { user_data, ssh_keys, files, login, enabled },
             placement: PlacementRules { node, require, anti_affinity, strategy },
             restart,
             protect,
@@ -137,9 +137,30 @@ impl VmDefinition {
             max_loss: _,
             cpu,
             on_host_shutdown,
+            hardware,
         } = self;
+        let Hardware {
+            disk_bus,
+            cds,
+            boot,
+            uuid,
+            tpm,
+            secure_boot,
+            local_time,
+            hyperv,
+            balloon,
+            huge_pages,
+            disk_bandwidth,
+            disk_iops,
+        } = hardware;
+        let cds = cds.iter().map(|drive| drive.image.as_ref().map_or("empty", |image| image.as_str()));
+        let models = network_cards
+            .iter()
+            .filter(|card| card.model != CardModel::Virtio)
+            .map(|card| in_network(card.model, card));
         let disks = disks.iter().map(|DiskDefinition { size }| size);
-        let CardDefinition { network: _, publish, isolate, allow, outbound, ip: _, gateway: _, mac: _ } = self.card();
+        let CardDefinition { network: _, publish, isolate, allow, outbound, ip: _, gateway: _, mac: _, model: _ } =
+            self.card();
         let ports = if publish.is_empty() { "no ports".to_owned() } else { sorted(publish).join(" ") };
         let networks = network_cards.iter().map(|card| card.network.as_ref().unwrap_or(&Network::User));
 
@@ -153,9 +174,10 @@ impl VmDefinition {
             Property::new("disks", Now, disks),
             Property::new("network_cards", Now, [ports]),
             Property::new("network_cards.network", NextStart, networks),
-            Property::new("network_cards.ip", NextStart, of_lans(network_cards, |card| card.ip)),
-            Property::new("network_cards.gateway", NextStart, of_lans(network_cards, |card| card.gateway)),
-            Property::new("network_cards.mac", NextStart, of_lans(network_cards, |card| card.mac)),
+            Property::new("network_cards.ip", NextStart, of_cards(network_cards, |card| card.ip)),
+            Property::new("network_cards.gateway", NextStart, of_cards(network_cards, |card| card.gateway)),
+            Property::new("network_cards.mac", NextStart, of_cards(network_cards, |card| card.mac)),
+            Property::new("network_cards.model", NextStart, models),
             Property::new("network_cards.isolate", Now, [isolate]),
             Property::new("network_cards.allow", Now, sorted(allow)),
             Property::new("network_cards.outbound", Now, [outbound]),
@@ -169,6 +191,7 @@ impl VmDefinition {
                 .summarized(ssh_keys.len(), "key"),
             Property::new("first_boot.files", Applies::FirstBoot, sorted(files)),
             Property::new("first_boot.login", Never, [login]),
+            Property::new("first_boot.enabled", NextStart, [enabled]),
             Property::new("placement.node", NextPlacement, node),
             Property::new("placement.require", NextPlacement, pairs(require)),
             Property::new("placement.anti_affinity", NextPlacement, anti_affinity),
@@ -184,12 +207,28 @@ impl VmDefinition {
             Property::new("max_loss", Now, [self.max_loss()]),
             Property::new("cpu", NextStart, cpu),
             Property::new("on_host_shutdown", NextStart, [on_host_shutdown]),
+            Property::new("hardware.disk_bus", NextStart, [disk_bus]),
+            Property::new("hardware.cds", Now, cds),
+            Property::new("hardware.boot", NextStart, [boot]),
+            Property::new("hardware.uuid", NextStart, uuid),
+            Property::new("hardware.tpm", NextStart, [tpm]),
+            Property::new("hardware.secure_boot", NextStart, secure_boot),
+            Property::new("hardware.local_time", NextStart, [local_time]),
+            Property::new("hardware.hyperv", NextStart, [hyperv]),
+            Property::new("hardware.balloon", NextStart, balloon),
+            Property::new("hardware.huge_pages", NextStart, [huge_pages]),
+            Property::new("hardware.disk_bandwidth", Now, disk_bandwidth),
+            Property::new("hardware.disk_iops", Now, disk_iops),
         ]
     }
 }
 
-fn of_lans<T: fmt::Display>(cards: &[CardDefinition], value: fn(&CardDefinition) -> Option<T>) -> Vec<String> {
-    cards.iter().filter_map(|card| Some(format!("{} in {}", value(card)?, card.lan()?))).collect()
+fn of_cards<T: fmt::Display>(cards: &[CardDefinition], value: fn(&CardDefinition) -> Option<T>) -> Vec<String> {
+    cards.iter().filter_map(|card| Some(in_network(value(card)?, card))).collect()
+}
+
+fn in_network(value: impl fmt::Display, card: &CardDefinition) -> String {
+    card.lan().map_or_else(|| value.to_string(), |lan| format!("{value} in {lan}"))
 }
 
 fn pairs(labels: &BTreeMap<String, String>) -> impl Iterator<Item = String> {

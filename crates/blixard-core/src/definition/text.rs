@@ -25,6 +25,26 @@ pub(super) trait Text: Sized {
     fn text(&self) -> String;
 }
 
+/// Implements `Display` and `FromStr` by [`Text`].
+macro_rules! traits_from_text {
+    ($($type:ty),*) => {$(
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(&self.text())
+            }
+        }
+
+        impl FromStr for $type {
+            type Err = String;
+
+            fn from_str(text: &str) -> Result<Self, String> {
+                Self::parse(text)
+            }
+        }
+    )*};
+}
+pub(super) use traits_from_text;
+
 pub(super) fn shortened(text: &str) -> String {
     text.chars().take(QUOTED_CHARS_MAX).collect()
 }

@@ -69,12 +69,19 @@ impl State {
         (!known.is_empty() && !known.contains(name)).then_some(name)
     }
 
+    /// Returns the package that a node has reported to lack, and that a definition needs.
+    pub(crate) fn missing_package(&self, node: NodeId, definition: &VmDefinition) -> Option<&'static str> {
+        let (known, hardware) = (self.moves.hypervisors.get(&node)?, &definition.hardware);
+        let for_tpm = (hardware.tpm && known.lacks_tpm).then_some("swtpm");
+        for_tpm.or((hardware.secure_boot == Some(true) && known.lacks_secure_boot).then_some("ovmf with Secure Boot"))
+    }
+
     /// Returns the hardware that a guest has if it was started with its present definition and QEMU.
     pub(crate) fn likely_hardware(&self, vm: &Vm) -> Option<RunHardware> {
         let (node, definition) = (vm.placement?.node, self.definition(vm));
         let Hypervisor { accelerator, version, machine_types, .. } = self.moves.hypervisors.get(&node)?.clone();
         let is_kernel = self.images.get(&vm.image())?.manifest.kind() != ImageKind::Disk;
-        let machine_type = match is_kernel && !definition.screen {
+        let machine_type = match is_kernel && !definition.needs_pc() {
             true => machine_types.into_iter().find(|name| name == MICROVM),
             false => self.shared_machine_type().or(machine_types.first()).cloned(),
         };

@@ -203,6 +203,9 @@ impl State {
         match vm.observed.as_ref().map(|seen| &seen.phase) {
             _ if !vm.may_have_guest() => Ok(MoveMode::Stopped),
             _ if is_cold => Ok(MoveMode::Cold),
+            _ if self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme => {
+                Err(Obstacle::lasting("QEMU cannot move a running guest with NVMe: add --cold"))
+            }
             _ if vm.is_running() => Ok(MoveMode::Live),
             Some(Phase::Failed { .. }) => Err(Obstacle::lasting("its guest has failed: add --cold")),
             _ => Err(Obstacle::passing("its guest is starting or stopping")),

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks};
 use crate::limits::REASON_BYTES_MAX;
 use crate::{
-    Change, DiskId, ImageId, Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Phase, Placement, Power,
-    RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId, Volume,
+    Change, DiskId, ImageId, ImageName, Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Phase, Placement,
+    Power, RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId, Volume,
 };
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
@@ -45,7 +45,8 @@ pub(super) fn plan_removed_node(local: &LocalView, plan: &mut Plan) {
 
 /// Plans the actions for every vm that is here or should be, and returns the images that they need.
 pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs, plan: &mut Plan) -> Needs {
-    let mut needs: Needs = state.vms_copied_to(me).map(|vm| (vm.image(), Need::Copy)).collect();
+    let mut needs: Needs =
+        state.vms_copied_to(me).flat_map(|vm| state.images_of(vm)).map(|image| (image, Need::Copy)).collect();
     let mut boot_slots = BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
     let ids: BTreeSet<VmId> = local.vms.keys().copied().chain(state.vms_on(me).map(|vm| vm.id)).collect();
     // Guests of a higher priority get the first of the boot slots.
@@ -63,8 +64,10 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 // The image is fetched before it is needed, so that a start is quick.
                 Power::Off => Need::Copy,
             };
-            let known = needs.entry(vm.image()).or_insert(need);
-            *known = need.max(*known);
+            for image in state.images_of(vm) {
+                let need = if image == vm.image() { need } else { Need::Vm };
+                needs.entry(image).and_modify(|known| *known = need.max(*known)).or_insert(need);
+            }
         }
         match (placed, here) {
             (_, Some(found)) if disks::is_obsolete(id, found, state, local) => disks::delete(id, found, plan),
@@ -87,7 +90,12 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 let definition = state.definition(vm);
                 let is_bootable = local.bootable.contains(&vm.image())
                     && manifest.is_some_and(|manifest| definition.is_lazy(manifest));
+                let cds = definition.hardware.cd_images().filter_map(|name| state.image_named(name));
+                let awaited_cd = cds
+                    .map(|cd| (&cd.name, local.images.get(&cd.id)))
+                    .find(|(_, here)| *here != Some(&LocalImage::Complete));
                 let mut context = VmContext {
+                    awaited_cd,
                     me,
                     vm,
                     definition: &definition,
@@ -168,6 +176,8 @@ struct VmContext<'a> {
     reads_lazily: bool,
     /// A volume of the VM that is not ready on this host.
     awaited_volume: Option<&'a Volume>,
+    /// A CD of the VM that is not complete on this host.
+    awaited_cd: Option<(&'a ImageName, Option<&'a LocalImage>)>,
     halted: Option<&'a Halted>,
     /// Launches in a row that have failed for a reason of the host, if the last one did.
     host_failures: Option<u32>,
@@ -297,12 +307,13 @@ impl VmContext<'_> {
                 format!("the node of volume {name} was removed: detach it, or `blixard volume failover {name}`");
             return self.report(run, restarts, Phase::Failed { reason, retrying: true }, None);
         }
-        match self.image {
+        let (name, image) = self.awaited_cd.unwrap_or((&self.definition.image, self.image));
+        match image {
             _ if self.is_ready() => {
                 self.plan.push(Action::Launch { vm: self.vm.id, epoch: self.at.epoch, run, restarts });
             }
             Some(LocalImage::Fetching { failure: Some(reason), .. }) => {
-                let reason = cut(&format!("image {} could not be fetched: {reason}", self.definition.image));
+                let reason = cut(&format!("image {name} could not be fetched: {reason}"));
                 self.report(run, restarts, Phase::Failed { reason, retrying: true }, None);
             }
             _ => self.report(run, restarts, Phase::Preparing, None),
@@ -340,7 +351,7 @@ impl VmContext<'_> {
     /// Returns true if the vm's volumes are here, and enough of its image to start it.
     fn is_ready(&self) -> bool {
         match self.image {
-            _ if self.awaited_volume.is_some() => false,
+            _ if self.awaited_volume.is_some() || self.awaited_cd.is_some() => false,
             Some(LocalImage::Complete) => true,
             Some(LocalImage::Fetching { .. }) => self.is_bootable,
             Some(LocalImage::Importing | LocalImage::Evicting | LocalImage::Prefetching) | None => false,

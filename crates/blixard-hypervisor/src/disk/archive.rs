@@ -1,9 +1,10 @@
-//! Lists and reads the files of a tar or zip archive. Each file that is read is checked against its recorded length, and
-//! against the manifest of an appliance. Names in archives never become paths.
+//! Lists and reads the files of a tar or zip archive, or of a folder. Each file that is read is checked against its
+//! recorded length, and against the manifest of an appliance. Names in archives never become paths.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read, Seek};
+use std::path::{Path, PathBuf};
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use sha2::{Digest, Sha256, Sha512};
@@ -15,7 +16,7 @@ use super::scratch::damaged;
 /// Most files in an archive. One with more is a file system and no appliance.
 const ENTRIES_MAX: usize = 10_000;
 /// Most bytes that are read of a manifest or a descriptor.
-const TEXT_BYTES_MAX: u64 = 4 << 20;
+pub(super) const TEXT_BYTES_MAX: u64 = 4 << 20;
 
 /// Regular file in an archive.
 #[derive(Debug, Clone)]
@@ -47,6 +48,8 @@ impl Entry {
 enum Container {
     Tar(File),
     Zip(zip::ZipArchive<File>),
+    /// A folder by its canonical path. It is never listed.
+    Folder(PathBuf),
 }
 
 /// Open archive.
@@ -97,14 +100,43 @@ impl Archive {
         Self::new(Container::Zip(archive), entries)
     }
 
+    pub(super) fn folder(path: &Path) -> io::Result<Self> {
+        Ok(Self { container: Container::Folder(path.canonicalize()?), entries: Vec::new(), hashes: HashMap::new() })
+    }
+
     fn new(container: Container, entries: Vec<Entry>) -> Result<Self, Flaw> {
         let mut archive = Self { container, entries, hashes: HashMap::new() };
         if let Some(manifest) = archive.entries.iter().find(|entry| entry.has_ending("mf")).cloned() {
-            let text = archive.text(&manifest)?;
-            let hashes = text.lines().filter_map(manifest_line);
-            archive.hashes = hashes.map(|(name, hash)| (manifest.sibling(name), hash)).collect();
+            archive.verify_by(&manifest)?;
         }
         Ok(archive)
+    }
+
+    /// Takes the hashes of a manifest for the files that are read from now on.
+    pub(super) fn verify_by(&mut self, manifest: &Entry) -> Result<(), Flaw> {
+        let text = self.text(manifest)?;
+        self.hashes =
+            text.lines().filter_map(manifest_line).map(|(name, hash)| (manifest.sibling(name), hash)).collect();
+        Ok(())
+    }
+
+    /// Returns the file with this name.
+    pub(super) fn find(&self, name: &str) -> Result<Option<Entry>, Flaw> {
+        let Container::Folder(folder) = &self.container else {
+            return Ok(self.entries.iter().find(|entry| entry.name == name).cloned());
+        };
+        let Some(mut file) = open_within(folder, name)? else { return Ok(None) };
+        Entry::new(0, name.as_bytes(), file.metadata()?.len(), &mut file).map(Some)
+    }
+
+    /// Returns a file of a folder itself, after checking it. Returns `None` in an archive, from which it must be copied.
+    pub(super) fn in_place(&mut self, entry: &Entry) -> Result<Option<File>, Flaw> {
+        let Container::Folder(folder) = &self.container else { return Ok(None) };
+        let file = open_within(folder, &entry.name)?;
+        if self.hashes.contains_key(&entry.name) {
+            self.read(entry, |_| Ok(()))?;
+        }
+        Ok(file)
     }
 
     pub(super) fn entries(&self) -> &[Entry] {
@@ -115,7 +147,7 @@ impl Archive {
     pub(super) fn text(&mut self, entry: &Entry) -> Result<String, Flaw> {
         let mut text = Vec::new();
         self.open(entry, |content| content.take(TEXT_BYTES_MAX).read_to_end(&mut text).map_err(damaged))?;
-        Ok(String::from_utf8_lossy(&text).trim_start_matches('\u{feff}').to_owned())
+        Ok(decode(&text))
     }
 
     /// Passes the content of a file to `consume`. Fails afterwards if the content was incomplete or damaged.
@@ -147,6 +179,9 @@ impl Archive {
 
     fn open<T>(&mut self, entry: &Entry, consume: impl FnOnce(&mut dyn Read) -> Result<T, Flaw>) -> Result<T, Flaw> {
         match &mut self.container {
+            Container::Folder(folder) => {
+                consume(&mut open_within(folder, &entry.name)?.ok_or_else(|| damaged("it has changed"))?)
+            }
             Container::Zip(archive) => consume(&mut archive.by_index(entry.index).map_err(damaged)?),
             Container::Tar(file) => {
                 file.rewind()?;
@@ -156,6 +191,22 @@ impl Archive {
             }
         }
     }
+}
+
+/// Decodes a descriptor. Bytes of an unknown encoding, as in its comments, do not matter.
+pub(super) fn decode(text: &[u8]) -> String {
+    blixard_core::decode_text(text).unwrap_or_else(|| String::from_utf8_lossy(text).into_owned())
+}
+
+/// Opens a regular file below a folder. Fails for a name or a link that leads out of the folder.
+fn open_within(folder: &Path, name: &str) -> Result<Option<File>, Flaw> {
+    let Ok(path) = folder.join(name).canonicalize() else { return Ok(None) };
+    if !path.starts_with(folder) {
+        let advice = "copy the file into that folder, or name the folder that has it";
+        return Err(Flaw::Refused(format!("{name:?} leads out of {}; {advice}", folder.display())));
+    }
+    let open = || File::open(&path).map_err(|error| Flaw::Refused(format!("open {}: {error}", path.display())));
+    path.is_file().then(open).transpose()
 }
 
 /// Adds an entry, unless it has the attributes that macOS stores beside a file, under a similar name.

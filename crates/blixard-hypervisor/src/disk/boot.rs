@@ -60,7 +60,7 @@ fn needs(read: &dyn Fn(u64, u64) -> io::Result<Vec<u8>>) -> Result<BootNeeds, Fl
             return Ok(BootNeeds::default());
         }
         if !has(17 * BLOCK_BYTES, b"\0CD001\x01EL TORITO") {
-            return refused("it is a CD without a boot record", "`blixard share` distributes other files");
+            return refused("it is a CD without a boot record", "`blixard image import --data` adds it for a CD drive");
         }
         let catalog = std::array::from_fn(|at| head[17 * BLOCK_BYTES + 71 + at]);
         return Ok(BootNeeds { uefi: read(u32::from_le_bytes(catalog).into(), 1)?[1] == EFI, cdrom: true });

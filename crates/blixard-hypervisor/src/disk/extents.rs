@@ -1,4 +1,4 @@
-//! Joins a VMDK of several files in an archive: a descriptor, and the extents that it lists. `qemu-img` would open any
+//! Joins a VMDK of several files in an archive or folder: a descriptor, and the extents that it lists. `qemu-img` would open any
 //! file of the host that a descriptor names, so this module reads them itself.
 
 use std::fs::File;
@@ -57,8 +57,7 @@ pub(super) fn list(archive: &mut Archive, descriptor: &Entry) -> Result<Vec<Exte
         };
 
         let name = descriptor.sibling(quoted.next().unwrap_or_default());
-        let file = archive.entries().iter().find(|entry| entry.name == name).cloned();
-        let file = file.ok_or_else(|| damaged(format!("{name:?} is missing")));
+        let file = archive.find(&name)?.ok_or_else(|| damaged(format!("{name:?} is missing")));
         let offset = quoted.next().and_then(|rest| rest.split_whitespace().next()).unwrap_or("0");
         let storage = match kind {
             "ZERO" => Storage::Zeros,

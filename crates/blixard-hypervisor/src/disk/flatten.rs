@@ -9,7 +9,7 @@ use super::convert;
 use super::overlay::{CLUSTER_BYTES, L1_ENTRY_BYTES, Layout};
 use super::qcow2::{self, Flaw};
 use super::scratch::Scratch;
-use crate::point::{CHUNK_BYTES, Piece, is_zeros};
+use crate::point::{CHUNK_BYTES, FirmwareFile, FirmwareFiles, Piece, is_zeros};
 use crate::spec::{DISK_BYTES_MAX, DiskFormat};
 
 /// Flag of a table's entry whose cluster has one reference.
@@ -34,22 +34,17 @@ pub fn raw_image(mut image: File, format: DiskFormat, folder: &Path) -> io::Resu
 }
 
 /// Writes the one disk of a point to the empty file `output`, on top of the result of [`raw_image`]. Returns the
-/// point's UEFI variables. It blocks.
+/// point's firmware files. It blocks.
 pub fn flatten(
     image: Option<&File>,
     pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
     output: &File,
-) -> io::Result<Option<Vec<u8>>> {
+) -> io::Result<FirmwareFiles> {
     let misplaced = || io::Error::new(io::ErrorKind::InvalidData, "the pieces do not describe a disk");
-    let mut variables = None;
-    let disk_bytes = loop {
-        match pieces.next().transpose()? {
-            Some(Piece::Variables(content)) => variables = Some(content),
-            Some(Piece::Disk { bytes: bytes @ ..=DISK_BYTES_MAX, is_incremental: false, .. }) => break bytes,
-            _ => return Err(misplaced()),
-        }
+    let (firmware, first) = FirmwareFile::take_all(&mut || pieces.next().transpose())?;
+    let Some(Piece::Disk { bytes: disk_bytes @ ..=DISK_BYTES_MAX, is_incremental: false, .. }) = first else {
+        return Err(misplaced());
     };
-
     let image_bytes = image.map_or(Ok(0), |image| image.metadata().map(|facts| facts.len()))?.min(disk_bytes);
     let mut writer = Writer::new(output, disk_bytes)?;
     let mut next = 0;
@@ -68,7 +63,7 @@ pub fn flatten(
             }
         }
 
-        let Some(content) = content else { return writer.finish().map(|()| variables) };
+        let Some(content) = content else { return writer.finish().map(|()| firmware) };
         let room = disk_bytes.saturating_sub(chunk.saturating_mul(CHUNK_BYTES)).min(CHUNK_BYTES);
         if chunk < next || room == 0 || content.len() as u64 > room {
             return Err(misplaced());
@@ -91,7 +86,7 @@ struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     fn new(file: &'a File, disk_bytes: u64) -> io::Result<Self> {
-        let layout = Layout::empty(disk_bytes)?;
+        let layout = Layout::empty(disk_bytes, false)?;
         Ok(Self { file, l1: vec![0; layout.l1_entries as usize * 8], layout, end: CLUSTER_BYTES, l2: None })
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod boot;
 mod convert;
 mod extents;
 mod flatten;
+pub(crate) mod foreign;
 pub(crate) mod inspect;
 pub(crate) mod kernel;
 mod kind;
@@ -20,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 pub use boot::{BootNeeds, inspect_boot};
 pub use flatten::{flatten, raw_image};
+pub use foreign::{ForeignCard, ForeignDisk, ForeignFiles, ForeignVm};
 pub use inspect::{DiskFacts, InspectError, inspect_disk};
 pub use kernel::{KernelFormat, inspect_kernel};
 pub use unpack::unpack_disk;

@@ -1,13 +1,13 @@
 //! Creates and grows the disk of a vm: a qcow2 image, alone or on top of a base. A new image has only a few clusters, so
 //! no external tool is needed for it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use super::qcow2::{BACKING_NAME_BYTES_MAX, MAGIC};
+use super::qcow2::{BACKING_NAME_BYTES_MAX, FEATURE_EXTENDED_L2, MAGIC};
 use crate::process;
 use crate::spec::BaseDisk;
 
@@ -39,6 +39,25 @@ pub(crate) fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
     qemu_img(&["resize", "-q", "-f", "qcow2", &image, &disk_bytes.to_string()]).map(drop)
 }
 
+/// Copies the content of an image into an empty one that is at least as large, and flushes it.
+pub(crate) fn fill(path: &Path, image: &BaseDisk) -> io::Result<()> {
+    let file = serde_json::json!({ "driver": "file", "filename": "/proc/self/fd/0" });
+    let mut source = serde_json::json!({ "driver": image.format.qemu_name(), "file": file });
+    if image.format == crate::DiskFormat::Qcow2 {
+        source["backing"] = serde_json::Value::Null;
+    }
+    let source = format!("json:{source}");
+    let arguments = ["convert", "-q", "-n", "--target-is-zero", "-O", "qcow2", &source, "/proc/self/fd/1"];
+
+    // The tool has another user, and opens the file again. The folder keeps all other users out.
+    let output = OpenOptions::new().read(true).write(true).open(path)?;
+    output.set_permissions(Permissions::from_mode(0o666))?;
+    let tool = process::Converter::start("qemu-img", &arguments, File::open(&image.path)?, output.try_clone()?.into())?;
+    tool.finish()?.map_err(io::Error::other)?;
+    output.set_permissions(Permissions::from_mode(0o600))?;
+    output.sync_all()
+}
+
 fn qemu_img(arguments: &[&str]) -> io::Result<Vec<u8>> {
     let command: Vec<_> = ["qemu-img"].iter().chain(arguments).map(Into::into).collect();
     let ran = process::run_tool(&command, &[], GROW_TIMEOUT);
@@ -48,6 +67,9 @@ fn qemu_img(arguments: &[&str]) -> io::Result<Vec<u8>> {
 
 /// Size of an image, and the positions of its tables in the file.
 pub(super) struct Layout {
+    /// True if each cluster has 32 parts that are allocated one by one. The first write to a part then copies nothing else
+    /// from the base.
+    has_subclusters: bool,
     pub(super) disk_bytes: u64,
     pub(super) l1_entries: u32,
     pub(super) l1_at: u64,
@@ -57,11 +79,14 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Returns the layout of an empty image. The size is rounded up to whole sectors.
-    pub(super) fn empty(disk_bytes: u64) -> io::Result<Self> {
+    pub(super) fn empty(disk_bytes: u64, has_subclusters: bool) -> io::Result<Self> {
         let too_large =
             |_| io::Error::new(io::ErrorKind::InvalidInput, format!("a disk of {disk_bytes} bytes is too large"));
+        // With subclusters, a level-two entry has twice the length.
+        let l1_entry_bytes = L1_ENTRY_BYTES >> u32::from(has_subclusters);
         Ok(Self {
-            l1_entries: u32::try_from(disk_bytes.div_ceil(L1_ENTRY_BYTES)).map_err(too_large)?,
+            has_subclusters,
+            l1_entries: u32::try_from(disk_bytes.div_ceil(l1_entry_bytes)).map_err(too_large)?,
             disk_bytes: disk_bytes.next_multiple_of(SECTOR_BYTES),
             l1_at: 3 * CLUSTER_BYTES,
             refcount_table_at: CLUSTER_BYTES,
@@ -71,7 +96,8 @@ impl Layout {
 
     /// Returns the header, up to its extensions.
     pub(super) fn header(&self) -> Vec<u8> {
-        let fields: [&[u8]; 14] = [
+        let incompatible = if self.has_subclusters { FEATURE_EXTENDED_L2 } else { 0 };
+        let fields: [&[u8]; 15] = [
             &MAGIC.to_be_bytes(),
             &3_u32.to_be_bytes(),
             &[0; 12], // name of the base
@@ -82,8 +108,9 @@ impl Layout {
             &self.l1_at.to_be_bytes(),
             &self.refcount_table_at.to_be_bytes(),
             &self.refcount_table_clusters.to_be_bytes(),
-            &[0; 12],             // no snapshots
-            &[0; 24],             // no feature that needs a name
+            &[0; 12], // no snapshots
+            &incompatible.to_be_bytes(),
+            &[0; 16],             // no other features
             &4_u32.to_be_bytes(), // reference counts of 16 bits
             &HEADER_BYTES.to_be_bytes(),
         ];
@@ -95,7 +122,7 @@ impl Layout {
 /// one. The file appears complete or not at all.
 pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
     let invalid = |detail: String| io::Error::new(io::ErrorKind::InvalidInput, detail);
-    let layout = Layout::empty(disk_bytes)?;
+    let layout = Layout::empty(disk_bytes, true)?;
     let l1_clusters = (u64::from(layout.l1_entries) * 8).div_ceil(CLUSTER_BYTES).max(1);
 
     let mut header = layout.header();

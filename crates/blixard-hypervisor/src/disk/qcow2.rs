@@ -21,7 +21,7 @@ const FEATURE_DIRTY: u64 = 1;
 const FEATURE_CORRUPT: u64 = 1 << 1;
 const FEATURE_EXTERNAL_DATA: u64 = 1 << 2;
 const FEATURE_COMPRESSION: u64 = 1 << 3;
-const FEATURE_EXTENDED_L2: u64 = 1 << 4;
+pub(super) const FEATURE_EXTENDED_L2: u64 = 1 << 4;
 
 /// Reason why an image or kernel is rejected.
 #[derive(Debug, thiserror::Error)]

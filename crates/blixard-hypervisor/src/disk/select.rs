@@ -16,7 +16,7 @@ use super::scratch::{Scratch, UNPACKING, damaged};
 /// Number of compressed files and inner archives that are searched for a disk, the largest first.
 const PACKED_MAX: usize = 8;
 /// Digits after the name of a file that an appliance stores in chunks.
-const CHUNK_DIGITS: usize = 9;
+pub(super) const CHUNK_DIGITS: usize = 9;
 
 /// File of the archive, or several that belong together.
 struct Candidate {
@@ -159,7 +159,7 @@ fn choose<'a>(candidates: &'a [Candidate], described: &[String]) -> Result<Optio
     let mut best = candidates.iter().filter(|candidate| candidate.role.rank() == Some(highest));
     match (best.next(), best.next()) {
         (Some(first), Some(second)) => Err(Flaw::Refused(format!(
-            "the archive has several disks, such as {:?} and {:?}; unpack it, and import the one that boots",
+            "the archive has several disks, such as {:?} and {:?}; unpack it, and import the one that boots; `blixard vm import` takes a whole appliance",
             first.name, second.name
         ))),
         (first, _) => Ok(first),

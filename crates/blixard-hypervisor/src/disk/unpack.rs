@@ -22,11 +22,11 @@ const TRAILER_BYTES_MAX: u64 = 1 << 20;
 /// no conversion. Refuses a file without a whole disk. Calls `report` with the current step and the bytes that it has
 /// written. It blocks.
 pub fn unpack_disk(path: &Path, folder: &Path, report: &dyn Fn(&str, u64)) -> Result<Option<File>, InspectError> {
-    prepare(path, &Scratch::new(folder, report)).map_err(|flaw| InspectError::new(path, flaw))
+    let prepared = File::open(path).map_err(Flaw::from).and_then(|file| prepare(file, &Scratch::new(folder, report)));
+    prepared.map_err(|flaw| InspectError::new(path, flaw))
 }
 
-fn prepare(path: &Path, scratch: &Scratch) -> Result<Option<File>, Flaw> {
-    let mut file = File::open(path)?;
+pub(super) fn prepare(mut file: File, scratch: &Scratch) -> Result<Option<File>, Flaw> {
     let is_packed = matches!(Kind::of(&head_of(&mut file)?), Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip));
     let no_disk = || Flaw::Refused("no disk was found in the archive; unpack it, and import the disk".into());
     let mut file = unpack(file, 0, scratch)?.ok_or_else(no_disk)?;
@@ -54,7 +54,7 @@ fn prepare(path: &Path, scratch: &Scratch) -> Result<Option<File>, Flaw> {
     }
 }
 
-fn head_of(file: &mut File) -> io::Result<Vec<u8>> {
+pub(super) fn head_of(file: &mut File) -> io::Result<Vec<u8>> {
     file.rewind()?;
     let head = read_head(file)?;
     file.rewind()?;

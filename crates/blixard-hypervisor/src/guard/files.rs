@@ -65,9 +65,9 @@ fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedF
     numbered(opened, number)
 }
 
-fn numbered(opened: impl AsFd, number: i32) -> Result<OwnedFd, String> {
+pub(super) fn numbered(opened: impl AsFd, number: i32) -> Result<OwnedFd, String> {
     let fd = fcntl_dupfd_cloexec(opened, number).map_err(|error| format!("open descriptor {number}: {error}"))?;
-    // A guard has few descriptors, and one thread so far. The number is only taken when the guard inherited an open descriptor.
+    // A guard has few descriptors. The number is only taken when the guard inherited an open descriptor.
     if fd.as_raw_fd() == number { Ok(fd) } else { Err(format!("descriptor {number} is in use")) }
 }
 

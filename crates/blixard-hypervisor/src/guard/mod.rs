@@ -4,7 +4,7 @@
 //! console, writes the console log, accepts orders on `control.sock`, serves viewers on `console.sock`, and records the
 //! end of the run. It never restarts a vm, and it communicates only through the vm's folder.
 //!
-//! It has one main loop (`supervise.rs`), a thread for the lease (`lease.rs`), and no memory use that grows with time. If
+//! It has one main loop (`supervise.rs`), threads for the lease and a TPM, and no memory use that grows with time. If
 //! the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without a guard.
 //!
 //! ```text

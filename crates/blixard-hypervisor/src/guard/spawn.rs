@@ -7,16 +7,17 @@ use std::process::Child;
 use super::lease::{LeaseThread, Run};
 use super::{Isolation, files};
 use crate::folder::Plan;
-use crate::process;
+use crate::process::{self, Rights};
 use crate::qmp::PauseMonitor;
+use crate::tpm::{TPM_FD, Tpm};
 
-/// Starts the hypervisor with its ends of the first monitor and of the serial console.
+/// Starts the hypervisor with its ends of the first monitor and of the serial console, and before it the TPM.
 pub(super) fn hypervisor(
     plan: &Plan,
     isolation: &Isolation,
     monitor: UnixStream,
     serial: UnixStream,
-) -> Result<(LeaseThread, Child), String> {
+) -> Result<(LeaseThread, Child, Option<Tpm>), String> {
     let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((PauseMonitor::new(ours)?, theirs)));
     let (pause_monitor, theirs) = pair.map_err(|error| format!("prepare the third monitor: {error}"))?;
     let mut files = files::open(plan, &isolation.rights, theirs)?;
@@ -26,6 +27,15 @@ pub(super) fn hypervisor(
     for port in &plan.bridge_ports {
         files.push(files::bridged_tap(port)?);
     }
+    let mut tpm = None;
+    if let Some(program) = &plan.swtpm {
+        let rights = Rights { keeps_bind: false, ..isolation.rights.clone() };
+        let (started, socket) =
+            Tpm::start(program, ".".as_ref(), &rights).map_err(|error| format!("start swtpm: {error}"))?;
+        tpm = Some(started);
+        files.push(files::numbered(socket, TPM_FD)?);
+    }
+
     let run = Run {
         vm,
         epoch: plan.epoch,
@@ -36,7 +46,8 @@ pub(super) fn hypervisor(
 
     let (program, argv, rights) = (plan.program.clone(), plan.argv.clone(), isolation.rights.clone());
     let spawn = move || process::spawn_hypervisor(&program, &argv, monitor.into(), serial.into(), files, &rights);
-    LeaseThread::start(run, spawn).map_err(|error| cannot_start(plan, isolation, &error))
+    let (lease, child) = LeaseThread::start(run, spawn).map_err(|error| cannot_start(plan, isolation, &error))?;
+    Ok((lease, child, tpm))
 }
 
 /// Returns the error for a program that did not start. A guest with a user of its own may lack permissions that root

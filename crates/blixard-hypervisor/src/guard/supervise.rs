@@ -60,6 +60,8 @@ struct Supervisor<'a> {
     claim: &'a Claim,
     record: GuardRecord,
     child: Child,
+    /// Ends with the supervisor, before the end of the run is recorded.
+    _tpm: Option<crate::tpm::Tpm>,
     hypervisor: ProcessHandle,
     monitor: Monitor,
     console: Console,
@@ -141,7 +143,7 @@ impl<'a> Supervisor<'a> {
         let log = LogWriter::open(folder.path()).map_err(context("open the console log"))?;
         let console = Console::new(serial, CONSOLE_SOCKET, log).map_err(context("listen on console.sock"))?;
         let monitor = Monitor::new(monitor, plan.settling.clone()).map_err(context("prepare the monitor"))?;
-        let (lease, mut child) = spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
+        let (lease, mut child, tpm) = spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
 
         let watched = ProcessIdentity::of(child.id()).and_then(|identity| {
             // The id of a child process is not reused before `wait`, so the handle belongs to the hypervisor.
@@ -187,6 +189,7 @@ impl<'a> Supervisor<'a> {
             claim,
             record,
             child,
+            _tpm: tpm,
             hypervisor,
             monitor,
             console,

@@ -18,6 +18,7 @@ use nix::errno::Errno;
 
 use crate::launch::Launch;
 use crate::observed::Limits;
+use crate::spec::L2_CACHE_BYTES;
 
 /// Memory that QEMU needs besides the guest's: translated code, devices, queues, and the guard. The measured value is
 /// 90 MiB, and an emulated guest with a disk may take 80 more. The reserve is large, because a guest must never be
@@ -97,14 +98,27 @@ fn create_below(parent: &Path, launch: &Launch) -> Result<PathBuf, String> {
         _ => {}
     }
 
-    let memory_mib = launch.memory_mib + OVERHEAD_MIB + launch.memory_mib / PAGE_TABLES_PART;
-    fs::write(path.join("memory.max"), (memory_mib << 20).to_string())
-        .map_err(|error| format!("limit memory: {error}"))?;
+    let sizes = launch.disks.iter().filter_map(|disk| disk.bytes).chain(launch.volumes.iter().map(|it| it.bytes));
+    limit_memory(&path, launch.memory_mib, sizes).map_err(|error| format!("limit memory: {error}"))?;
     // One more processor than the guest has, for its devices.
     let processors = u64::from(launch.vcpus) + 1;
     fs::write(path.join("cpu.max"), format!("{} {PERIOD_US}", processors * PERIOD_US))
         .map_err(|error| format!("limit processors: {error}"))?;
     Ok(path)
+}
+
+/// Limits the memory of a group for a guest with disks of these sizes. The limit of a running guest never falls.
+pub(crate) fn limit_memory(group: &Path, guest_mib: u64, disk_bytes: impl IntoIterator<Item = u64>) -> io::Result<()> {
+    // A cluster of 64 KiB has 16 bytes in the tables of a disk, and 8 in those of its image.
+    let tables_bytes: u64 = disk_bytes.into_iter().map(|bytes| ((bytes >> 16) * 24).min(2 * L2_CACHE_BYTES)).sum();
+    // The overhead includes the tables of small disks.
+    let mib = guest_mib + OVERHEAD_MIB + guest_mib / PAGE_TABLES_PART + (tables_bytes >> 20).saturating_sub(32);
+
+    let is_used = fs::read(group.join("cgroup.procs")).is_ok_and(|processes| !processes.is_empty());
+    if is_used && read_limits(group).is_ok_and(|limits| limits.memory_mib >= mib) {
+        return Ok(());
+    }
+    fs::write(group.join("memory.max"), (mib << 20).to_string())
 }
 
 /// Sets the limits of a VM's group again if it exists and has lost them.

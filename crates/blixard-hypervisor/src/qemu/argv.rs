@@ -1,9 +1,13 @@
 //! Builds QEMU's command line from a machine record. The function is pure, and tests compare its results with the files
 //! in `testdata/`.
 
+mod disks;
+
 use std::path::Path;
 
-use super::drives::{Drives, disk_node};
+use blixard_core::{CardModel, SystemUuid};
+
+use super::drives::Drives;
 use super::machine::{Device, Machine};
 use crate::devices::TAP_FD;
 use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, MEMORY_FILE, Origin, SEED_FILE, VARIABLES_FILE};
@@ -12,6 +16,7 @@ use crate::observed::Accelerator;
 use crate::qmp::Settling;
 use crate::qmp::block::BlockNode;
 use crate::spec::PortForward;
+use crate::tpm::TPM_FD;
 
 /// Name of the channel to the guest agent.
 pub(super) const AGENT_CHARDEV: &str = "agent0";
@@ -31,6 +36,7 @@ pub(super) struct Backends<'a> {
     pub(super) volumes: &'a Path,
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
+    pub(super) uses_io_uring: bool,
     pub(super) origin: Origin,
 }
 
@@ -40,23 +46,27 @@ pub(super) struct CommandLine {
     pub(super) files: Vec<InheritedFile>,
     /// Commands that switch a guest from the image server to the file, if it reads its base from a server.
     pub(super) settling: Option<Settling>,
+    /// For each CD drive, the position of its image among the files.
+    pub(super) cd_files: Vec<Option<u32>>,
 }
 
 /// Returns QEMU's arguments and the files that it inherits. Its monitor is on descriptor 0 and its serial console on
 /// descriptor 1; both are sockets. The listening sockets of the second monitor and of the guest agent follow the files,
 /// and then the socket of the third monitor.
 pub(super) fn command_line(machine: &Machine, backends: Backends<'_>) -> CommandLine {
-    let mut builder = Builder { machine, backends, argv: vec![], drives: Drives::default() };
+    let drives = Drives { uses_io_uring: backends.uses_io_uring, ..Drives::default() };
+    let mut builder = Builder { machine, backends, argv: vec![], drives, sata_disks: 0, cd_files: vec![] };
     builder.board();
     builder.kernel();
     builder.firmware();
+    builder.io_thread();
     machine.devices.iter().for_each(|device| builder.device(device));
     builder.plugged_hardware();
     builder.incoming();
     builder.process();
 
-    let Builder { argv, drives: Drives { files, settling }, .. } = builder;
-    CommandLine { argv, files, settling }
+    let Builder { argv, drives: Drives { files, settling, .. }, cd_files, .. } = builder;
+    CommandLine { argv, files, settling, cd_files }
 }
 
 struct Builder<'a> {
@@ -64,6 +74,9 @@ struct Builder<'a> {
     backends: Backends<'a>,
     argv: Vec<String>,
     drives: Drives,
+    /// Number of SATA disks so far.
+    sata_disks: usize,
+    cd_files: Vec<Option<u32>>,
 }
 
 impl Builder<'_> {
@@ -89,9 +102,22 @@ impl Builder<'_> {
         let flash = if machine.has_uefi { ",pflash0=firmware0,pflash1=variables0" } else { "" };
         // This makes the BIOS copy its text, and that of boot loaders, to the serial console. The screen still shows it.
         let mirror = if machine.kernel_arguments.is_none() { ",graphics=off" } else { "" };
-        self.option("machine", format!("{}{flash}{mirror}", machine.machine_type));
+        let smm = if machine.has_secure_boot { ",smm=on" } else { "" };
+        let memory = if machine.has_huge_pages { ",memory-backend=huge0" } else { "" };
+        self.option("machine", format!("{}{flash}{smm}{mirror}{memory}", machine.machine_type));
+        if machine.has_secure_boot {
+            // Only the firmware's code in SMM can then write the variables.
+            self.option("global", "driver=cfi.pflash01,property=secure,value=on");
+        }
+        if machine.has_huge_pages {
+            let pages = "hugetlb=on,hugetlbsize=2M,prealloc=on";
+            self.option("object", format!("memory-backend-memfd,id=huge0,size={}M,{pages}", machine.memory_mib));
+        }
+        if machine.has_local_time {
+            self.option("rtc", "base=localtime,driftfix=slew");
+        }
         if let Some(uuid) = machine.uuid {
-            self.option("uuid", uuid_text(uuid));
+            self.option("uuid", SystemUuid(uuid).to_string());
         }
 
         match machine.accelerator {
@@ -133,19 +159,13 @@ impl Builder<'_> {
     fn device(&mut self, device: &Device) {
         let launch = self.backends.launch;
         match *device {
-            Device::Disk { index, is_boot_disk } => {
-                let (name, base) = (disk_node(index), launch.disks.get(index).and_then(|disk| disk.base.as_ref()));
-                for node in self.drives.disk(&name, base, self.backends.has_open_timeout) {
-                    self.blockdev(&node);
-                }
-                self.virtio("blk", &format!(",drive={name}{}", if is_boot_disk { ",bootindex=0" } else { "" }));
-            }
+            Device::Disk { index, is_boot_disk } => self.own_disk(index, is_boot_disk),
             Device::SeedDisk => {
                 let node = self.drives.raw_file(Path::new(SEED_FILE), true).named("seed0");
                 self.blockdev(&node);
                 self.virtio("blk", ",drive=seed0");
             }
-            Device::NetworkCard { index, mac } => {
+            Device::NetworkCard { index, mac, model } => {
                 let card = launch.network_cards.get(index);
                 let of_router = card.is_some_and(|card| card.router.is_some()).then_some(TAP_FD);
                 if let Some(tap) = launch.bridge_port(index).map(|port| port.descriptor).or(of_router) {
@@ -159,7 +179,11 @@ impl Builder<'_> {
                 let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
                 // Guests never boot over the network, and the boot ROM of the card would only slow the firmware down.
                 let rom = if self.machine.is_microvm() { "" } else { ",romfile=" };
-                self.virtio("net", &format!(",netdev=net{index},mac={mac}{rom}"));
+                let properties = format!(",netdev=net{index},mac={mac}{rom}");
+                match model {
+                    CardModel::Virtio => self.virtio("net", &properties),
+                    _ => self.option("device", format!("e1000e{properties}")),
+                }
             }
             Device::RandomSource => self.virtio("rng", ""),
             Device::AgentChannel => {
@@ -167,12 +191,7 @@ impl Builder<'_> {
                 self.virtio("serial", ",max_ports=2");
                 self.option("device", format!("virtserialport,chardev={AGENT_CHARDEV},name=org.qemu.guest_agent.0"));
             }
-            Device::Cdrom => {
-                if let Some(node) = launch.cdrom.as_ref().map(|image| self.drives.image(image).named("cd0")) {
-                    self.blockdev(&node);
-                }
-                self.option("device", "ide-cd,bus=ide.0,drive=cd0,bootindex=1");
-            }
+            Device::Cdrom { index } => self.cd_drive(index),
             Device::VideoCard { has_vnc } => {
                 self.option("device", "VGA");
                 if has_vnc {
@@ -182,13 +201,13 @@ impl Builder<'_> {
             }
             Device::Tablet => ["qemu-xhci", "usb-tablet"].into_iter().for_each(|name| self.option("device", name)),
             Device::Panic => self.option("device", "pvpanic"),
-            Device::ScsiController => {
-                self.virtio("scsi", "");
-                for volume in &self.machine.volumes {
-                    let node = self.drives.volume(&volume.node(), &self.backends.volumes.join(&volume.id));
-                    self.blockdev(&node);
-                    self.option("device", serde_json::json!(volume.device()).to_string());
-                }
+            Device::ScsiController => self.scsi_controller(),
+            Device::Volumes => self.volumes(),
+            Device::Balloon => self.virtio("balloon", ",free-page-reporting=on"),
+            Device::Tpm => {
+                self.option("chardev", format!("socket,id=swtpm0,fd={TPM_FD}"));
+                self.option("tpmdev", "emulator,id=tpm0,chardev=swtpm0");
+                self.option("device", "tpm-tis,tpmdev=tpm0");
             }
         }
     }
@@ -245,10 +264,6 @@ impl Builder<'_> {
     }
 }
 
-fn uuid_text(uuid: [u8; 16]) -> String {
-    [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| data_encoding::HEXLOWER.encode(&uuid[group])).join("-")
-}
-
 /// Returns QEMU's notation of a published port.
 pub(super) fn forward_rule(port: &PortForward) -> String {
     format!("{}:{}:{}-:{}", port.protocol.name(), port.host_addr, port.host_port, port.guest_port)
@@ -271,7 +286,14 @@ mod tests {
         let firmware = launch.uefi.then_some(Path::new("/firmware.fd"));
         let line = command_line(
             &Machine::new(launch, host),
-            Backends { launch, firmware, volumes: Path::new("/volumes"), has_open_timeout, origin: Origin::Boot },
+            Backends {
+                launch,
+                firmware,
+                volumes: Path::new("/volumes"),
+                has_open_timeout,
+                uses_io_uring: has_open_timeout,
+                origin: Origin::Boot,
+            },
         );
 
         let words = line.argv.iter().map(|word| format!("{}{word}", if word.starts_with('-') { '\n' } else { ' ' }));
@@ -321,6 +343,14 @@ mod tests {
 
         let cdrom = Some(image("/images/installer.iso"));
         let installer = Launch { kernel: None, cdrom, uefi: true, screen: true, uuid: Some([7; 16]), ..sample() };
-        check("cdrom-uefi-kvm.txt", &everything(Launch { memory_mib: 2048, ..installer }), kvm, true);
+        let mut installer = everything(Launch { memory_mib: 2048, ..installer });
+        check("cdrom-uefi-kvm.txt", &installer, kvm, true);
+
+        let hardware = &mut installer.hardware;
+        (hardware.disk_bus, hardware.secure_boot) = (blixard_core::DiskBus::Sata, Some(true));
+        (hardware.tpm, hardware.local_time, hardware.hyperv, hardware.huge_pages) = (true, true, true, true);
+        hardware.cds = vec![installer.cdrom.clone(), None, Some(image("/images/drivers.iso"))];
+        installer.network_cards[0].model = CardModel::E1000e;
+        check("windows-kvm.txt", &Launch { seed: None, ..installer }, kvm, true);
     }
 }

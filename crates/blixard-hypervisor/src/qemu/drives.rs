@@ -6,6 +6,9 @@
 
 use std::path::Path;
 
+use data_encoding::HEXLOWER;
+use sha2::{Digest, Sha256};
+
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, InheritedFile};
 use crate::qmp::block::{Backing, BlockNode, Discard, SocketAddress, Storage};
 use crate::qmp::commands::{AddFd, BlockdevAdd, BlockdevDel, BlockdevReopen, RemoveFd};
@@ -28,6 +31,17 @@ pub(super) fn disk_node(index: usize) -> String {
     format!("disk{index}")
 }
 
+/// Returns the id of a CD drive.
+pub(super) fn cd_device(index: usize) -> String {
+    format!("cd{index}")
+}
+
+/// Returns the name of the block node of a CD. It tells the image by the name of its file.
+pub(super) fn cd_node(index: usize, image: &Path) -> String {
+    let hash = Sha256::digest(image.file_name().unwrap_or_default().as_encoded_bytes());
+    format!("{}-{}", cd_device(index), HEXLOWER.encode(&hash[..10]))
+}
+
 /// Files that QEMU inherits, and the means to replace a server by a file.
 #[derive(Default)]
 pub(super) struct Drives {
@@ -35,6 +49,8 @@ pub(super) struct Drives {
     pub(super) files: Vec<InheritedFile>,
     /// Commands that switch the guest from an image server to the file, if it reads a base from a server.
     pub(super) settling: Option<Settling>,
+    /// True to read and write the disks of a guest through io_uring.
+    pub(super) uses_io_uring: bool,
 }
 
 impl Drives {
@@ -60,14 +76,19 @@ impl Drives {
 
     /// Describes an image that is complete.
     pub(super) fn image(&mut self, image: &BaseDisk) -> BlockNode {
-        image_node(image, Storage::file(self.fdset(&image.path, true)))
+        let filename = self.fdset(&image.path, true);
+        image_node(
+            image,
+            Storage::File { filename, node_name: None, read_only: None, discard: None, aio: aio(self.uses_io_uring) },
+        )
     }
 
     /// Describes a VM's disk together with its base, so that QEMU follows no file name in a header. The last node is
     /// the disk.
     pub(super) fn disk(&mut self, name: &str, base: Option<&BaseDisk>, has_open_timeout: bool) -> Vec<BlockNode> {
         let filename = self.fdset(Path::new(DISK_FILE), false);
-        let file = |node_name| Storage::File { filename, node_name, read_only: None, discard: Some(Discard::Unmap) };
+        let uses_io_uring = self.uses_io_uring;
+        let file = |node_name| writable_file(filename, node_name, uses_io_uring);
         let Some((base, lazy)) = base.and_then(|base| Some((base, base.lazy.as_ref()?))) else {
             let backing = base.map(|base| Backing::Node(Box::new(self.image(base))));
             return vec![overlay_node(name, file(None), backing)];
@@ -76,13 +97,13 @@ impl Drives {
         // The base is a separate node. Within the overlay's description, QEMU would mix it with the file name in the
         // overlay's header.
         let served = image_node(base, self.server(lazy, has_open_timeout)).named(SERVED_NODE);
-        self.settling = Some(settling(name, base));
+        self.settling = Some(settling(name, base, uses_io_uring));
         vec![served, overlay_node(name, file(Some(OVERLAY_NODE.into())), Some(Backing::Named(SERVED_NODE.into())))]
     }
 
     /// Describes the volume in a folder.
     pub(super) fn volume(&mut self, name: &str, folder: &Path) -> BlockNode {
-        volume_node(name, self.fdset(&folder.join(DISK_FILE), false))
+        volume_node(name, self.fdset(&folder.join(DISK_FILE), false), self.uses_io_uring)
     }
 
     fn server(&mut self, lazy: &LazyBase, has_open_timeout: bool) -> Storage {
@@ -97,26 +118,40 @@ impl Drives {
     }
 }
 
-pub(super) fn volume_node(name: &str, filename: String) -> BlockNode {
-    let file = Storage::File { filename, node_name: None, read_only: None, discard: Some(Discard::Unmap) };
-    overlay_node(name, file, Some(Backing::Nothing))
+fn aio(uses_io_uring: bool) -> Option<&'static str> {
+    uses_io_uring.then_some("io_uring")
 }
 
-fn image_node(image: &BaseDisk, file: Storage) -> BlockNode {
+/// Describes a file that is written through the host's page cache. QEMU passes each flush of the guest on.
+fn writable_file(filename: String, node_name: Option<String>, uses_io_uring: bool) -> Storage {
+    Storage::File { filename, node_name, read_only: None, discard: Some(Discard::Unmap), aio: aio(uses_io_uring) }
+}
+
+pub(super) fn volume_node(name: &str, filename: String, uses_io_uring: bool) -> BlockNode {
+    overlay_node(name, writable_file(filename, None, uses_io_uring), Some(Backing::Nothing))
+}
+
+pub(super) fn image_node(image: &BaseDisk, file: Storage) -> BlockNode {
     // An image has no backing file. If its header names one, QEMU does not open it.
     let backing = (image.format == DiskFormat::Qcow2).then_some(Backing::Nothing);
     BlockNode { backing, ..BlockNode::new(image.format, file, true) }
 }
 
 fn overlay_node(name: &str, file: Storage, backing: Option<Backing>) -> BlockNode {
-    BlockNode { discard: Some(Discard::Unmap), backing, ..BlockNode::new(DiskFormat::Qcow2, file, false).named(name) }
+    BlockNode {
+        discard: Some(Discard::Unmap),
+        backing,
+        detect_zeroes: Some(Discard::Unmap),
+        ..BlockNode::new(DiskFormat::Qcow2, file, false).named(name)
+    }
 }
 
 /// Returns the commands that switch a disk from the server to the file, in order. Only the third one affects the guest,
 /// for some milliseconds.
-fn settling(disk: &str, base: &BaseDisk) -> Settling {
+fn settling(disk: &str, base: &BaseDisk, uses_io_uring: bool) -> Settling {
     let filename = format!("/dev/fdset/{SETTLED_SET}");
-    let file = Storage::File { filename, node_name: None, read_only: Some(true), discard: None };
+    let file =
+        Storage::File { filename, node_name: None, read_only: Some(true), discard: None, aio: aio(uses_io_uring) };
     let overlay = overlay_node(disk, Storage::Named(OVERLAY_NODE.into()), Some(Backing::Named(SETTLED_NODE.into())));
 
     let steps = vec![

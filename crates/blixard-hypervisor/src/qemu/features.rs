@@ -31,6 +31,8 @@ pub(super) struct Features {
     pub(super) has_open_timeout: bool,
     /// True when it can show a screen by VNC.
     pub(super) has_vnc: bool,
+    /// True when it can open a file with io_uring.
+    has_io_uring: bool,
 }
 
 /// Identity of the queried QEMU binary. It changes with an update.
@@ -57,8 +59,26 @@ impl Features {
         }
 
         let requests = [Request::named(&QueryMachines {}), Request::named(&QueryQmpSchema {})];
-        ask(path, &[], &requests, |output| read(program, output))
+        let features = ask(path, &[], &requests, |output| read(program, output))?;
+
+        // A build without io_uring ends at this option, and so does an older QEMU on a host that forbids it.
+        let file = serde_json::json!({ "driver": "file", "node-name": "probe", "filename": path.to_string_lossy(), "read-only": true, "locking": "off", "aio": "io_uring" });
+        let options = ["-blockdev".into(), file.to_string().into()];
+        let probe = ask(path, &options, &[Request::named(&QueryMachines {})], answer_in::<QueryMachines>);
+        Ok(Features { has_io_uring: probe.is_ok(), ..features })
     }
+
+    /// Returns true if a QEMU without privileges can use io_uring now.
+    pub(super) fn can_use_io_uring(&self) -> bool {
+        let setting = |name| std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).unwrap_or_default();
+        self.has_io_uring && kernel_has_io_uring(&setting("osrelease"), &setting("io_uring_disabled"))
+    }
+}
+
+/// Before Linux 5.15, rings count as locked memory, and their workers can outlive a killed process.
+fn kernel_has_io_uring(release: &str, disabled: &str) -> bool {
+    let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
+    version >= vec![5, 15] && matches!(disabled.trim(), "" | "0")
 }
 
 /// Sends requests to a QEMU without a machine, and reads its output.
@@ -93,6 +113,7 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
         can_reopen: schema.iter().any(|entry| entry.name == "blockdev-reopen"),
         has_open_timeout: members.any(|member| member.name.as_deref() == Some("open-timeout")),
         has_vnc: schema.iter().any(|entry| entry.name == "query-vnc"),
+        has_io_uring: false,
     })
 }
 
@@ -102,6 +123,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn io_uring_needs_a_recent_kernel_that_allows_it() {
+        let hosts = [("6.1.0-13-amd64", ""), ("5.15.0", "0\n"), ("5.10.0-26-amd64", ""), ("6.8.0", "1\n"), ("", "")];
+        assert_eq!(
+            hosts.map(|(release, disabled)| kernel_has_io_uring(release, disabled)),
+            [true, true, false, false, false]
+        );
+    }
 
     #[test]
     fn features_are_read_from_the_answers() {

@@ -187,6 +187,9 @@ fn read_report(mut stdout: ChildStdout, plan: &Plan) -> io::Result<Report> {
 /// Replaces known QEMU errors with a message that tells the user the cause.
 fn explain(detail: String) -> String {
     const FORWARD: &str = "Could not set up host forwarding rule '";
+    if detail.contains("unable to map backing store for guest RAM") {
+        return "this host has too few free huge pages: raise vm.nr_hugepages, or set --huge-pages=off".to_owned();
+    }
     let Some(at) = detail.find(FORWARD) else { return detail };
     let rule = detail[at + FORWARD.len()..].split('\'').next().unwrap_or_default();
     cannot_publish(rule.split('-').next().unwrap_or(rule))

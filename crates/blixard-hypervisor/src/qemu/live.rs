@@ -47,6 +47,17 @@ impl QemuDriver {
         self.folder(vm).filter(|_| is_running).ok_or(GuestError::NotRunning)
     }
 
+    /// Runs work on a running guest, with the lock of its VM.
+    pub(super) fn with_guest<T>(
+        &self,
+        vm: &str,
+        work: impl FnOnce(&Folder) -> Result<T, GuestError>,
+    ) -> Result<T, GuestError> {
+        let vm_lock = self.root.vm_lock(vm);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        work(&self.running(vm)?)
+    }
+
     pub(super) fn enforce_running(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError> {
         let folder = self.running(vm)?;
         if !has_pause_monitor(&folder)? {

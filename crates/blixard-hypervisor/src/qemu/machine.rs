@@ -6,6 +6,7 @@
 
 use std::io;
 
+use blixard_core::{BootDevice, CardModel, DiskBus};
 use serde::{Deserialize, Serialize};
 
 use crate::folder::{Folder, MACHINE_FILE, read_record, write_record};
@@ -23,6 +24,9 @@ pub(super) const Q35: &str = "q35";
 /// emulated boot. `check=off` silences the warnings about features that QEMU cannot emulate.
 const EMULATED_CPU: &str = "EPYC-v1,svm=off,check=off";
 
+/// Features by which KVM presents itself to Windows as Hyper-V. All of them can move to another host.
+const HYPERV: &str = ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-vpindex=on,hv-runtime=on,hv-time=on,hv-synic=on,\
+                      hv-stimer=on,hv-reset=on,hv-tlbflush=on,hv-ipi=on";
 /// Least memory of a guest that gets room to grow. Linux sets 64 MiB aside when it may get memory above 4 GiB.
 const ROOM_FROM_MIB: u64 = 1024;
 /// Most CPUs that there is room for. Linux sets memory aside for each.
@@ -89,16 +93,28 @@ pub(super) struct Machine {
     pub(super) plugged_cpus: Vec<PluggedCpu>,
     /// Memory that was added during the run.
     pub(super) dimms: Vec<Dimm>,
-    /// Disks on the SCSI controller.
     #[serde(default)]
     pub(super) volumes: Vec<PluggedVolume>,
+    #[serde(default)]
+    pub(super) disk_bus: DiskBus,
+    /// Queues of each virtio disk and controller. Without a value, QEMU's default.
+    #[serde(default)]
+    pub(super) disk_queues: Option<u32>,
+    #[serde(default)]
+    pub(super) boots_cd_first: bool,
+    #[serde(default)]
+    pub(super) has_secure_boot: bool,
+    #[serde(default)]
+    pub(super) has_local_time: bool,
+    #[serde(default)]
+    pub(super) has_huge_pages: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PluggedVolume {
     pub(super) id: String,
     pub(super) serial: String,
-    /// Logical unit on the controller's first target.
+    /// Logical unit on the SCSI controller's first target, or the position on another bus.
     pub(super) lun: u8,
 }
 
@@ -138,11 +154,16 @@ pub(super) enum Device {
     NetworkCard {
         index: usize,
         mac: [u8; 6],
+        #[serde(default)]
+        model: CardModel,
     },
     RandomSource,
     /// Serial controller with the port of the guest agent.
     AgentChannel,
-    Cdrom,
+    Cdrom {
+        #[serde(default)]
+        index: usize,
+    },
     VideoCard {
         has_vnc: bool,
     },
@@ -152,6 +173,11 @@ pub(super) enum Device {
     Panic,
     /// Controller of the volumes. The root bus of a PC and a microvm cannot get other disks while they run.
     ScsiController,
+    /// The volumes on SATA or NVMe.
+    Volumes,
+    /// Balloon with free page reporting.
+    Balloon,
+    Tpm,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,10 +200,14 @@ pub(super) struct Dimm {
 impl Machine {
     /// Chooses the hardware for a launch on a host.
     pub(super) fn new(launch: &Launch, host: &Host) -> Self {
-        let is_microvm = launch.kernel.is_some() && host.has_microvm && !launch.screen && !launch.uefi;
+        let hardware = &launch.hardware;
+        let is_microvm = launch.kernel.is_some() && host.has_microvm && !needs_pc(launch);
         let has_kvm = host.accelerator == Accelerator::Kvm;
-        let room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB { host.room } else { Room::default() };
-
+        let mut room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB { host.room } else { Room::default() };
+        if hardware.huge_pages {
+            room.memory_mib = 0;
+        }
+        let luns = first_lun(hardware.disk_bus)..;
         Self {
             machine_type: if is_microvm { MICROVM } else { launch.machine_type.as_ref().unwrap_or(&host.pc_type) }
                 .to_owned(),
@@ -186,7 +216,7 @@ impl Machine {
                 // A guest that silently lacked a feature of its model would get it on another host.
                 Some(model) => format!("{model},{}", if has_kvm { "enforce=on" } else { "check=off" }),
                 None => if has_kvm { "host" } else { EMULATED_CPU }.to_owned(),
-            },
+            } + if has_kvm && hardware.hyperv { HYPERV } else { "" },
             vcpus: launch.vcpus,
             // Without KVM, Linux 6.12 ignores the room for CPUs.
             vcpus_max: (room.vcpus > launch.vcpus && has_kvm).then_some(room.vcpus),
@@ -201,7 +231,13 @@ impl Machine {
             devices: devices(launch, host, is_microvm),
             plugged_cpus: vec![],
             dimms: vec![],
-            volumes: launch.volumes.iter().zip(0..).map(|(volume, lun)| PluggedVolume::new(volume, lun)).collect(),
+            volumes: launch.volumes.iter().zip(luns).map(|(volume, lun)| PluggedVolume::new(volume, lun)).collect(),
+            disk_bus: hardware.disk_bus,
+            disk_queues: Some(launch.vcpus),
+            boots_cd_first: hardware.boot == BootDevice::Cd,
+            has_secure_boot: launch.uefi && hardware.secure_boot == Some(true),
+            has_local_time: hardware.local_time,
+            has_huge_pages: hardware.huge_pages,
         }
     }
 
@@ -223,6 +259,19 @@ impl Machine {
     }
 }
 
+/// Returns the logical unit of the first volume. On the bus `scsi`, the VM's own disk comes before it.
+pub(super) fn first_lun(bus: DiskBus) -> u8 {
+    (bus == DiskBus::Scsi).into()
+}
+
+/// Returns true if a launch has hardware that a microvm cannot have.
+fn needs_pc(launch: &Launch) -> bool {
+    let hardware = &launch.hardware;
+    let has_pci_card = launch.network_cards.iter().any(|card| card.model != CardModel::Virtio);
+    let has_pc_device = !hardware.disk_bus.is_virtio() || !hardware.cds.is_empty() || hardware.tpm || has_pci_card;
+    launch.screen || launch.uefi || hardware.huge_pages || has_pc_device
+}
+
 /// Lists the devices of a launch. Guests name their disks and network cards by addresses, which follow from this order.
 /// So new devices go to the end.
 fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
@@ -230,16 +279,21 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     let disk = |index| Device::Disk { index, is_boot_disk: has_boot_loader && index == 0 };
     let cards = launch.network_cards.iter().enumerate();
 
-    let mut devices: Vec<Device> = (0..launch.disks.len()).map(disk).collect();
+    let hardware = &launch.hardware;
+    let mut devices = Vec::from_iter((hardware.disk_bus == DiskBus::Scsi).then_some(Device::ScsiController));
+    devices.extend((0..launch.disks.len()).map(disk));
     devices.extend(launch.seed.is_some().then_some(Device::SeedDisk));
-    devices.extend(cards.map(|(index, card)| Device::NetworkCard { index, mac: card.mac }));
+    devices.extend(cards.map(|(index, card)| Device::NetworkCard { index, mac: card.mac, model: card.model }));
     devices.extend([Device::RandomSource, Device::AgentChannel]);
-    devices.extend(launch.cdrom.is_some().then_some(Device::Cdrom));
+    devices.extend((0..launch.cd_drives().len()).map(|index| Device::Cdrom { index }));
     // GRUB's graphical terminal hangs or resets the machine if there is no video card.
     devices.extend((has_boot_loader || launch.screen).then_some(Device::VideoCard { has_vnc: host.has_vnc }));
     devices.extend(launch.screen.then_some(Device::Tablet));
     devices.extend((!is_microvm).then_some(Device::Panic));
-    devices.push(Device::ScsiController);
+    devices.extend((hardware.disk_bus == DiskBus::Virtio).then_some(Device::ScsiController));
+    devices.extend((hardware.balloon && !hardware.huge_pages).then_some(Device::Balloon));
+    devices.extend((!hardware.disk_bus.is_virtio()).then_some(Device::Volumes));
+    devices.extend(hardware.tpm.then_some(Device::Tpm));
     devices
 }
 

@@ -67,13 +67,6 @@ fn machine_of(folder: &Folder) -> Result<Machine, GuestError> {
 }
 
 impl QemuDriver {
-    /// Runs work on a running guest, with the lock of its VM.
-    fn with_guest<T>(&self, vm: &str, work: impl FnOnce(&Folder) -> Result<T, GuestError>) -> Result<T, GuestError> {
-        let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        work(&self.running(vm)?)
-    }
-
     /// Ends a guest that waits in the folder of a replica. The caller holds the VM's lock.
     pub(super) fn abandon_locked(&self, vm: &str) -> io::Result<()> {
         let folder = self.root.stored(Place::Replicas, vm)?;

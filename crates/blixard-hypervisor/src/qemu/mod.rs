@@ -10,6 +10,7 @@ mod kill;
 mod launch;
 mod live;
 mod machine;
+mod media;
 mod migrate;
 mod offer;
 mod point;
@@ -46,7 +47,7 @@ use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::released::deprecated_launch_methods;
 use crate::root::Root;
-use crate::spec::PortForward;
+use crate::spec::{BaseDisk, PortForward};
 use features::Features;
 use point::{Pieces, Sink};
 
@@ -267,6 +268,18 @@ impl Driver for QemuDriver {
 
     fn create_volume(&self, volume: &Volume) -> Result<(), GuestError> {
         Ok(self.create_empty_volume(volume)?)
+    }
+
+    fn copy_to_volume(&self, image: &BaseDisk, volume: &Volume) -> Result<(), GuestError> {
+        Ok(self.copy_image(image, volume)?)
+    }
+
+    fn change_cds(&self, vm: &str, cds: &[Option<BaseDisk>]) -> Result<(), GuestError> {
+        self.with_guest(vm, |folder| media::change_cds(folder, cds))
+    }
+
+    fn limit_disks(&self, vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError> {
+        self.with_guest(vm, |folder| media::limit_disks(folder, limits))
     }
 
     fn plug_volumes(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {

@@ -15,8 +15,15 @@ use crate::qmp::migration::{QueryCpuDefinitions, QueryVersion};
 use crate::qmp::{Request, answer_in};
 
 impl QemuDriver {
-    /// Asks QEMU, unless the same binary has answered for the same accelerator.
     pub(super) fn query_hypervisor(&self) -> io::Result<Hypervisor> {
+        let mut hypervisor = self.query_qemu()?;
+        hypervisor.lacks_tpm = crate::tpm::program().is_none();
+        hypervisor.lacks_secure_boot = !super::uefi::has_secure_boot();
+        Ok(hypervisor)
+    }
+
+    /// Asks QEMU, unless the same binary has answered for the same accelerator.
+    fn query_qemu(&self) -> io::Result<Hypervisor> {
         let program = self.options.program().ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
         let features = self.features(&program)?;
         let accelerator = self.accelerator(&self.probed()?).map_err(io::Error::other)?;

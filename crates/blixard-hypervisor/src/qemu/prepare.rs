@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::argv::{self, Backends};
 use super::features::Features;
-use super::machine::{Host, Machine, Q35, Room};
+use super::machine::{Device, Host, Machine, Q35, Room};
 use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::GuestDescription;
@@ -62,7 +62,6 @@ impl QemuDriver {
             seed::write(&folder.path().join(SEED_FILE), seed, authority, &launch.network_cards)
                 .map_err(context("write the seed disk"))?;
         }
-        let firmware = launch.uefi.then(|| prepare_firmware(folder)).transpose()?;
 
         // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
         let features = self.features(&program).ok();
@@ -72,9 +71,18 @@ impl QemuDriver {
         };
         machine.write(folder).map_err(context("write machine.json"))?;
 
+        // A guest that has run before keeps the variables that it has read.
+        let switch = launch.hardware.secure_boot.filter(|_| earlier.is_none());
+        let firmware = machine.has_uefi.then(|| prepare_firmware(folder, &machine, switch)).transpose()?;
+        let no_swtpm = || unsuitable("the VM has a TPM, and this host has no swtpm; install the package swtpm".into());
+        let swtpm =
+            machine.devices.contains(&Device::Tpm).then(|| crate::tpm::program().ok_or_else(no_swtpm)).transpose()?;
+
+        let uses_io_uring = features.as_ref().is_some_and(Features::can_use_io_uring);
         let has_open_timeout = features.is_none_or(|features| features.has_open_timeout);
         let volumes = &place.folder(self.root.path());
-        let backends = Backends { launch, firmware: firmware.as_deref(), volumes, has_open_timeout, origin };
+        let backends =
+            Backends { launch, firmware: firmware.as_deref(), volumes, has_open_timeout, uses_io_uring, origin };
         let command_line = argv::command_line(&machine, backends);
         let plan = Plan {
             epoch: launch.epoch,
@@ -94,6 +102,8 @@ impl QemuDriver {
             bridge_ports: (0..launch.network_cards.len()).filter_map(|index| launch.bridge_port(index)).collect(),
             origin,
             suspends_with_host: launch.suspends_with_host,
+            swtpm,
+            cd_files: command_line.cd_files,
         };
         folder.write_plan(&plan).map(|()| plan).map_err(context("write plan.json"))
     }
@@ -145,10 +155,12 @@ fn restore_machine(folder: &Folder, launch: &Launch, guest: &GuestDescription) -
 }
 
 /// Prepares the VM's UEFI variables, and returns the file of the firmware.
-fn prepare_firmware(folder: &Folder) -> Result<PathBuf, LaunchError> {
-    uefi::prepare(&folder.path().join(VARIABLES_FILE)).map_err(|error| match error.kind() {
-        io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
-        _ => context("prepare the UEFI firmware")(error),
+fn prepare_firmware(folder: &Folder, machine: &Machine, switch: Option<bool>) -> Result<PathBuf, LaunchError> {
+    uefi::prepare(&folder.path().join(VARIABLES_FILE), machine.has_secure_boot, switch).map_err(|error| {
+        match error.kind() {
+            io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
+            _ => context("prepare the UEFI firmware")(error),
+        }
     })
 }
 

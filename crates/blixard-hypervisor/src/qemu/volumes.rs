@@ -10,18 +10,23 @@ use std::sync::PoisonError;
 use super::QemuDriver;
 use super::drives::volume_node;
 use super::live::{agent, monitor, resize};
-use super::machine::{Device, Machine, PluggedVolume};
+use super::machine::{Device, Machine, PluggedVolume, first_lun};
 use super::point::running;
 use super::point::stopped::create_if_missing;
+use crate::disk::overlay;
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, Folder};
 use crate::launch::{VOLUMES_MAX, Volume};
 use crate::point::Place;
 use crate::qmp::agent::GuestGetFsinfo;
 use crate::qmp::commands::{AddFd, AddScsiDisk, BlockdevAdd, DeviceDel, QomList, QueryNamedBlockNodes, RemoveFd};
+use crate::spec::BaseDisk;
 
 /// Descriptor set of the first volume that a running guest gets. Those of points are below it.
 const FIRST_SET: u32 = 2000;
+/// File of a volume while it is being copied from an image.
+const COPY_FILE: &str = "copy.qcow2";
+const FIXED_BUS: &str = "a guest with SATA or NVMe gets and loses volumes only at its start";
 
 impl QemuDriver {
     pub(super) fn create_empty_volume(&self, volume: &Volume) -> io::Result<()> {
@@ -29,19 +34,37 @@ impl QemuDriver {
         create_if_missing(&self.root.stored(Place::Volumes, &volume.id)?, volume.bytes, None)
     }
 
+    pub(super) fn copy_image(&self, image: &BaseDisk, volume: &Volume) -> io::Result<()> {
+        volume.validate().map_err(io::Error::other)?;
+        let folder = self.root.stored(Place::Volumes, &volume.id)?;
+        let (copy, path) = (folder.path().join(COPY_FILE), folder.path().join(DISK_FILE));
+        if path.try_exists()? {
+            return Ok(());
+        }
+        folder.create()?;
+        let copied = overlay::create(&copy, volume.bytes, None).and_then(|()| overlay::fill(&copy, image));
+        // The next attempt replaces a file that remains.
+        copied.inspect_err(|_| drop(std::fs::remove_file(&copy)))?;
+        crate::root::rename(&copy, &path)?;
+        folder.path().ancestors().skip(1).take(2).try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
+    }
+
     pub(super) fn plug_all(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = self.running(vm)?;
-        let machine = Machine::read(&folder)?.filter(|machine| machine.devices.contains(&Device::ScsiController));
+        let machine = Machine::read(&folder)?
+            .filter(|it| it.devices.contains(&Device::ScsiController) || !it.disk_bus.is_virtio());
         let mut machine = machine.ok_or(GuestError::NeedsRestart("an earlier release of Blixard started the vm"))?;
 
         for volume in volumes {
             volume.validate().map_err(io::Error::other)?;
             let plugged = match machine.volumes.iter().find(|plugged| plugged.id == volume.id) {
                 Some(plugged) => plugged.clone(),
+                None if !machine.disk_bus.is_virtio() => return Err(GuestError::NeedsRestart(FIXED_BUS)),
                 None => {
-                    let lun = (0..VOLUMES_MAX as u8).find(|lun| machine.volumes.iter().all(|other| other.lun != *lun));
+                    let mut luns = (first_lun(machine.disk_bus)..).take(VOLUMES_MAX);
+                    let lun = luns.find(|lun| machine.volumes.iter().all(|other| other.lun != *lun));
                     let plugged = PluggedVolume::new(volume, lun.ok_or_else(|| io::Error::other("too many volumes"))?);
                     machine.volumes.push(plugged.clone());
                     machine.write(&folder)?;
@@ -67,11 +90,14 @@ impl QemuDriver {
             let file = OpenOptions::new().read(true).write(true).open(&path);
             let file = file.map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
 
+            let features = self.options.program().and_then(|program| self.features(&program).ok());
+            let uses_io_uring = features.is_some_and(|features| features.can_use_io_uring());
             let (mut monitor, fdset_id) = (monitor(folder)?, FIRST_SET + u32::from(volume.lun));
             // QEMU refuses this unless an earlier call has left the set behind.
             let _ = monitor.execute(&RemoveFd { fdset_id });
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
-            monitor.execute(&BlockdevAdd { node: volume_node(&name, format!("/dev/fdset/{fdset_id}")) })?;
+            monitor
+                .execute(&BlockdevAdd { node: volume_node(&name, format!("/dev/fdset/{fdset_id}"), uses_io_uring) })?;
         }
         if size()? < Some(bytes) {
             running::end_all(folder)?;
@@ -103,7 +129,10 @@ impl QemuDriver {
             let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
             self.holder(vm, volume)?
         };
-        let Some((folder, _, plugged)) = holder else { return Ok(Some(Vec::new())) };
+        let Some((folder, machine, plugged)) = holder else { return Ok(Some(Vec::new())) };
+        if !machine.disk_bus.is_virtio() {
+            return Ok(None);
+        }
 
         // An agent may also be too busy to answer, or have this command turned off.
         let all = agent(&folder).ok().flatten().and_then(|mut agent| agent.execute(&GuestGetFsinfo {}).ok());
@@ -119,6 +148,9 @@ impl QemuDriver {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((folder, mut machine, plugged)) = self.holder(vm, volume)? else { return Ok(()) };
+        if !machine.disk_bus.is_virtio() {
+            return Err(GuestError::NeedsRestart(FIXED_BUS));
+        }
         running::end_all(&folder)?;
 
         // QEMU refuses to remove what an earlier call has removed. A device that stays keeps its node, which is an error.

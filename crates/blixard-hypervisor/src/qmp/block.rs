@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::launch::VOLUMES_MAX;
-use crate::spec::DiskFormat;
+use crate::spec::{DiskFormat, L2_CACHE_BYTES};
 
 /// Node that reads a disk format.
 #[derive(Serialize)]
@@ -17,6 +17,12 @@ pub(crate) struct BlockNode {
     pub(crate) discard: Option<Discard>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cache: Option<Cache>,
+    /// Treatment of writes that have only zeros.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) detect_zeroes: Option<Discard>,
+    /// Most bytes of a qcow2 image's tables in memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) l2_cache_size: Option<u64>,
     pub(crate) file: Storage,
     /// Without a value, QEMU opens the file that the header of a qcow2 image names.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,6 +66,9 @@ pub(crate) enum Storage {
         read_only: Option<bool>,
         #[serde(skip_serializing_if = "Option::is_none")]
         discard: Option<Discard>,
+        /// Interface to the kernel. The default is a pool of threads.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        aio: Option<&'static str>,
     },
     /// Export of an NBD server. Both times are in seconds.
     Nbd {
@@ -94,7 +103,18 @@ pub(crate) enum Backing {
 
 impl BlockNode {
     pub(crate) fn new(driver: DiskFormat, file: Storage, read_only: bool) -> Self {
-        Self { driver, node_name: None, read_only, discard: None, cache: None, file, backing: None }
+        let l2_cache_size = (driver == DiskFormat::Qcow2).then_some(L2_CACHE_BYTES);
+        Self {
+            driver,
+            node_name: None,
+            read_only,
+            discard: None,
+            cache: None,
+            detect_zeroes: None,
+            l2_cache_size,
+            file,
+            backing: None,
+        }
     }
 
     pub(crate) fn named(self, name: &str) -> Self {
@@ -109,6 +129,6 @@ impl BlockNode {
 
 impl Storage {
     pub(crate) fn file(filename: String) -> Self {
-        Self::File { filename, node_name: None, read_only: None, discard: None }
+        Self::File { filename, node_name: None, read_only: None, discard: None, aio: None }
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod agent;
 pub(crate) mod block;
 mod client;
 pub(crate) mod commands;
+pub(crate) mod drives;
 mod message;
 pub(crate) mod migration;
 mod monitor;

@@ -378,7 +378,7 @@ fn has_the_uefi_variables(bench: &QemuBench) {
         let pieces = read(&driver, &launch, || ()).0;
         (pieces
             == [
-                Piece::Variables(std::fs::read(&file).unwrap()),
+                Piece::Firmware(blixard_hypervisor::FirmwareFile::Variables, std::fs::read(&file).unwrap()),
                 Piece::Disk { volume: None, bytes: MIB as u64, chunks: 0, is_incremental: false },
             ])
         .then_some(pieces)

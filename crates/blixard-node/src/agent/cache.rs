@@ -109,7 +109,7 @@ impl Agent {
         self.inner.raft.read(|state| {
             let is_spare = |image: &&Image| {
                 let is_ahead = state.prefetches_of(image.id).any(|(node, ahead)| node == me && !ahead.is_refused);
-                let is_used = state.vms_on(me).any(|vm| vm.image() == image.id);
+                let is_used = state.vms_on(me).any(|vm| state.uses_image(vm, image.id));
                 state.copies_elsewhere(image.id, me) > 0 && !is_used && !is_ahead && !image.wanted.contains(&me)
             };
             let found = partial.iter().filter_map(|image| state.images.get(image)).filter(is_spare);
@@ -212,7 +212,8 @@ impl Agent {
     /// Marks an image as being evicted, so that no vm is launched from it. Returns none when a launch from it is in
     /// progress, or when it is marked already.
     fn start_eviction(&self, image: ImageId) -> Option<EvictionGuard> {
-        let of_image = |state: &blixard_core::State, vm: &VmId| state.vms.get(vm).is_none_or(|vm| vm.image() == image);
+        let of_image =
+            |state: &blixard_core::State, vm: &VmId| state.vms.get(vm).is_none_or(|vm| state.uses_image(vm, image));
         self.inner.raft.read(|state| {
             let mut agent_state = self.agent_state();
             let mut launching = agent_state.orders.iter().filter(|(_, order)| order.launching.is_some());
@@ -256,7 +257,7 @@ impl Agent {
         let whole = local.images.iter().filter(|(_, image)| matches!(image, LocalImage::Complete)).map(|(id, _)| *id);
         let mut used: BTreeSet<ImageId> = whole.filter(|image| uses.used_at(*image).is_none()).collect();
         let known: BTreeSet<ImageId> = self.inner.raft.read(|state| {
-            used.extend(state.vms_on(self.inner.me).map(|vm| vm.image()));
+            used.extend(state.vms_on(self.inner.me).flat_map(|vm| state.images_of(vm)));
             self.agent_state().has_strays = local.vms.keys().any(|vm| !state.vms.contains_key(vm));
             state.images.keys().copied().collect()
         });

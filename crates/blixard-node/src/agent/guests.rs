@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use blixard_core::limits::{GUEST_ADDRESSES_MAX, REASON_BYTES_MAX};
 use blixard_core::{
-    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Observed, Phase, PublishedPort,
-    State, Vm, VmId,
+    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Hardware, Observed, Phase,
+    PublishedPort, State, Vm, VmId,
 };
 use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd, Volume};
 use futures::StreamExt;
@@ -30,7 +30,7 @@ const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
 const VISITS_MAX: usize = 8;
 
 /// Launch of a guest, and the parts of its spec that can change while it runs.
-type Wanted = (Observed, Vec<PublishedPort>, u64, GuestSize, Vec<Volume>);
+type Wanted = (Observed, Vec<PublishedPort>, u64, GuestSize, Vec<Volume>, Hardware);
 
 /// Schedule of the visits of one guest.
 struct Visits {
@@ -81,6 +81,7 @@ impl Agent {
                     definition.disk_mib(),
                     definition.size(),
                     listed_volumes(state, vm.id),
+                    definition.hardware.clone(),
                 ),
             ))
         };
@@ -126,16 +127,22 @@ impl Agent {
         }
     }
 
-    /// Gives a running guest the ports, the disk size and the volumes that the replica has for its vm.
+    /// Gives a running guest the ports, the disks, their limits and the CDs that the replica has for its vm.
     pub(crate) async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
         let devices = self.inner.raft.read(|state| {
             let definition = state.definition(state.vms.get(&vm)?);
-            Some((port_forwards(&definition), disk_bytes(&definition)))
+            Some((port_forwards(&definition), disk_bytes(&definition), definition.hardware.clone()))
         });
-        let (publish, disk_bytes) = devices.ok_or(GuestError::NotRunning)?;
-        self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await?;
-        self.plug_volumes(vm).await?;
-        Ok(self.inner.network.adjust(vm).await.map_err(std::io::Error::other)?)
+        let (publish, disk_bytes, hardware) = devices.ok_or(GuestError::NotRunning)?;
+        // A part that fails does not hold back the others.
+        let results = [
+            self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await,
+            self.plug_volumes(vm).await,
+            self.limit_disks(vm, &hardware).await,
+            self.change_cds(vm).await,
+            self.inner.network.adjust(vm).await.map_err(|error| std::io::Error::other(error).into()),
+        ];
+        results.into_iter().collect()
     }
 
     /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.

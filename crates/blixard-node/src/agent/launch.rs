@@ -85,7 +85,7 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
         let mut lan = Lan::new(&defined.bridge, defined.vlan);
         (lan.address, lan.gateway) = (card.ip, card.gateway);
         launch.network_cards.insert(index, NetworkCard::new(card.lan_mac(id).0));
-        launch.network_cards[index].lan = Some(lan);
+        (launch.network_cards[index].lan, launch.network_cards[index].model) = (Some(lan), card.model);
     }
     launch.volumes = listed_volumes(state, id);
     launch.uefi = mode.firmware == Firmware::Uefi;
@@ -96,7 +96,11 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
 
 /// Describes the volumes that a VM lists, and whose files are ready.
 pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume> {
-    state.ready_volumes(vm).filter(|(_, volume)| !state.is_detaching(volume)).map(volume_of).collect()
+    let mut volumes: Vec<_> = state.ready_volumes(vm).filter(|(_, volume)| !state.is_detaching(volume)).collect();
+    // A guest names its disks in this order.
+    let listed = state.vms.get(&vm).map(|vm| state.definition(vm).volumes.clone()).unwrap_or_default();
+    volumes.sort_by_key(|(_, volume)| listed.iter().position(|name| *name == volume.definition.name));
+    volumes.into_iter().map(volume_of).collect()
 }
 
 pub(super) fn volume_of((id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
@@ -122,7 +126,12 @@ pub(crate) fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> 
 fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bool) -> Launch {
     let (id, name) = (vm.id, &vm.name);
     let mut launch = Launch::new(id.to_string(), name.to_string(), definition.vcpus, definition.memory.0);
-    launch.uuid = Some(system_uuid(id));
+    let (wanted, hardware) = (&definition.hardware, &mut launch.hardware);
+    (hardware.disk_bus, hardware.boot, hardware.tpm) = (wanted.disk_bus, wanted.boot, wanted.tpm);
+    (hardware.secure_boot, hardware.local_time, hardware.hyperv) =
+        (wanted.secure_boot, wanted.local_time, wanted.hyperv);
+    (hardware.balloon, hardware.huge_pages) = (wanted.balloon == Some(true), wanted.huge_pages);
+    launch.uuid = Some(wanted.uuid.map_or_else(|| system_uuid(id), |uuid| uuid.0));
     launch.kernel = files.kernel;
 
     let (base, cdrom) = if is_cdrom { (None, files.disk) } else { (files.disk, None) };
@@ -131,11 +140,11 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
         launch.disks.push(Disk::new(base, disk_bytes(definition)));
     }
 
-    let mut card = NetworkCard::new(mac_address(id));
-    card.publish = port_forwards(definition);
+    let mut card = NetworkCard::new(definition.card().mac.map_or_else(|| mac_address(id), |mac| mac.0));
+    (card.publish, card.model) = (port_forwards(definition), definition.card().model);
     launch.network_cards.push(card);
 
-    launch.seed = Some(hypervisor::Seed {
+    launch.seed = definition.first_boot.enabled.then(|| hypervisor::Seed {
         hostname: name.to_string(),
         user_data: definition.first_boot.user_data.clone(),
         ssh_keys: definition.first_boot.ssh_keys.clone(),
@@ -180,7 +189,7 @@ pub(crate) async fn boot_mode_of(
     }))
 }
 
-fn disk_format(disk: &DiskPart) -> hypervisor::DiskFormat {
+pub(super) fn disk_format(disk: &DiskPart) -> hypervisor::DiskFormat {
     match disk.format {
         blixard_core::DiskFormat::Raw => hypervisor::DiskFormat::Raw,
         blixard_core::DiskFormat::Qcow2 => hypervisor::DiskFormat::Qcow2,

@@ -19,6 +19,7 @@ mod execute;
 mod guests;
 mod launch;
 mod lazy_boot;
+mod media;
 mod observe;
 mod prefetch;
 mod requests;

@@ -31,6 +31,7 @@ impl Agent {
             Some(launch)
         });
         let mut launch = launch.context(gone)?;
+        launch.hardware.cds = self.cds(vm, false).await?;
         if let (Some(router), Some(card)) =
             (inner.network.prepare(vm).await?, launch.network_cards.iter_mut().find(|card| card.lan.is_none()))
         {

@@ -61,9 +61,14 @@ pub(super) fn process_use(pid: u32) -> Option<ProcessUse> {
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let constant = |name| u64::try_from(sysconf(name).ok()??).ok();
+    // The kernel does not count huge pages as resident.
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let huge_kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("HugetlbPages:")?.split_whitespace().next()?.parse::<u64>().ok());
     Some(ProcessUse {
         cpu_ms: ((field(14)? + field(15)?) * 1000).checked_div(constant(SysconfVar::CLK_TCK)?)?,
-        resident_bytes: field(24)? * constant(SysconfVar::PAGE_SIZE)?,
+        resident_bytes: field(24)? * constant(SysconfVar::PAGE_SIZE)? + (huge_kib.unwrap_or(0) << 10),
     })
 }
 

@@ -5,12 +5,13 @@
 
 mod kernel;
 mod ring;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use blixard_api::{HistoryView, SampleView};
@@ -35,6 +36,10 @@ const SAMPLES_MAX: u32 = 360;
 pub(crate) struct History {
     folder: Arc<Path>,
     recorded: watch::Sender<()>,
+    /// Alive while the figures are being recorded.
+    measured: Arc<Mutex<Weak<Measured>>>,
+    /// Counters of the step before the last one, so that a rate covers at least one step.
+    baselines: Arc<Mutex<usage::Baselines>>,
 }
 
 /// What the figures are measured on.
@@ -59,7 +64,12 @@ struct Counters {
 
 impl History {
     pub(crate) fn new(folder: &Path) -> Self {
-        Self { folder: folder.into(), recorded: watch::Sender::new(()) }
+        Self {
+            folder: folder.into(),
+            recorded: watch::Sender::new(()),
+            measured: Arc::default(),
+            baselines: Arc::default(),
+        }
     }
 
     /// Notifies when samples have been stored.
@@ -79,6 +89,8 @@ impl History {
 
     /// Measures and stores the figures. Never returns.
     pub(crate) async fn record(self, measured: Measured) {
+        let measured = Arc::new(measured);
+        *self.measured.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&measured);
         let (mut earlier, mut is_failing) = (None, false);
         loop {
             let (history, measured, is_first) = (self.clone(), measured.clone(), earlier.is_none());
@@ -103,6 +115,12 @@ impl History {
             received_bytes: traffic.received_bytes.values().sum(),
             cpu_ms: BTreeMap::new(),
         };
+        if let Some(earlier) = earlier {
+            let earlier_ms = at.0.saturating_sub(elapsed_ms(earlier, &now));
+            let baselines = earlier.cpu_ms.iter().map(|(process, cpu_ms)| (*process, (earlier_ms, *cpu_ms))).collect();
+            *self.baselines.lock().unwrap_or_else(PoisonError::into_inner) = baselines;
+        }
+
         let vms = measured.driver.list();
         let mut samples = Vec::new();
         for vm in vms.iter().flatten() {

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blixard_core::{DiskId, PointId};
-use blixard_hypervisor::{BaseDisk, Driver, Piece, Place, StoredDisk};
+use blixard_hypervisor::{BaseDisk, Driver, FirmwareFile, Piece, Place, StoredDisk};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ use super::wire::{PointInfo, counted, read_message};
 use crate::points::driver_error;
 
 const RECORD_FILE: &str = "replica.json";
-const VARIABLES_FILE: &str = "uefi-vars.fd";
+
 const DISK_FILE: &str = "disk.qcow2";
 const JOURNALS: &str = "journals";
 const READY: &str = "ready";
@@ -42,7 +42,7 @@ pub(super) struct Record {
     pub(super) promotion: Option<PointId>,
 }
 
-/// First message of a journal. Frames follow, for the UEFI variables and for the disks that had a point before.
+/// First message of a journal. Frames follow, for the firmware files and for the disks that had a point before.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct JournalHead {
     pub(super) point: PointInfo,
@@ -201,10 +201,7 @@ impl ReplicaFiles {
 
         let mut next =
             || stream::decode(&mut |buffer| file.read_exact(buffer)).map_err(|error| damaged_journal(path, &error));
-        let (variables, mut piece) = match next()? {
-            Some(Piece::Variables(content)) => (Some(content), next()?),
-            other => (None, other),
-        };
+        let (firmware, mut piece) = FirmwareFile::take_all(&mut next)?;
         while let Some(Piece::Disk { volume, bytes, chunks, .. }) = piece.take() {
             let mut content = content_until_next_disk(&mut next, &mut piece);
             if let Some((disk, _, base)) = existing.iter().find(|(_, own, _)| **own == volume) {
@@ -219,8 +216,8 @@ impl ReplicaFiles {
         }
 
         for (disk, volume, _) in &existing {
-            if volume.is_none() {
-                self.write_variables(*disk, variables.as_deref())?;
+            for file in FirmwareFile::ALL.iter().filter(|_| volume.is_none()) {
+                self.write_firmware(*disk, *file, firmware.get(file).map(Vec::as_slice))?;
             }
             self.write_record(*disk, Record { point: head.point, promotion: None })?;
         }
@@ -228,10 +225,10 @@ impl ReplicaFiles {
         fs::remove_file(path).and_then(|()| sync_parent(path))
     }
 
-    fn write_variables(&self, disk: DiskId, variables: Option<&[u8]>) -> io::Result<()> {
-        let path = self.folder(Place::Replicas, disk).join(VARIABLES_FILE);
-        match variables {
-            _ if unless_missing(fs::read(&path))?.as_deref() == variables => Ok(()),
+    fn write_firmware(&self, disk: DiskId, file: FirmwareFile, content: Option<&[u8]>) -> io::Result<()> {
+        let path = self.folder(Place::Replicas, disk).join(file.name());
+        match content {
+            _ if unless_missing(fs::read(&path))?.as_deref() == content => Ok(()),
             // The hypervisor of a guest that is moving here has the file open. The journal repeats an interrupted write.
             Some(content) if path.metadata().is_ok_and(|facts| facts.len() == content.len() as u64) => {
                 let mut file = File::options().write(true).open(&path)?;

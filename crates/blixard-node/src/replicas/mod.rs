@@ -208,10 +208,16 @@ impl Replicas {
     async fn create(&self, id: DiskId) -> io::Result<Option<StorageReport>> {
         let volume = self.inner.raft.read(|state| {
             let volume = state.storage.volumes.get(&id).filter(|volume| !volume.is_made)?;
-            Some(Volume::new(id.to_string(), volume.serial.as_str(), volume.definition.size.0 << 20))
+            Some((Volume::new(id.to_string(), volume.serial.as_str(), volume.definition.size.0 << 20), volume.source))
         });
-        let (Some(volume), driver) = (volume, self.inner.files.driver.clone()) else { return Ok(None) };
-        self.with_locks(&[id], move || driver.create_volume(&volume).map_err(driver_error)).await?;
+        let (Some((volume, source)), driver) = (volume, self.inner.files.driver.clone()) else { return Ok(None) };
+        let image = match source {
+            Some(image) => Some(self.inner.agent.complete_disk(image).await.map_err(io::Error::other)?),
+            None => None,
+        };
+        let create =
+            move || image.map_or_else(|| driver.create_volume(&volume), |it| driver.copy_to_volume(&it, &volume));
+        self.with_locks(&[id], move || create().map_err(driver_error)).await?;
         Ok(Some(StorageReport::VolumeMade(id)))
     }
 

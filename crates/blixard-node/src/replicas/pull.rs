@@ -283,7 +283,8 @@ impl Replicas {
             stream::decode(&mut |buffer| incoming.read_exact(buffer).map(|()| frame.extend_from_slice(buffer)))
         };
         let mut piece = next()?;
-        if let Some(Piece::Variables(_)) = piece {
+        for _ in blixard_hypervisor::FirmwareFile::ALL {
+            let Some(Piece::Firmware(..)) = piece else { break };
             journal.write_all(&frame.borrow())?;
             piece = next()?;
         }

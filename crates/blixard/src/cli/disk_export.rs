@@ -1,13 +1,14 @@
 //! Writes the disk of a VM to a qcow2 file of this host. The node sends only what differs from the image.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use blixard_api::{Client, ImageView, VmView};
 use blixard_core::{DiskFormat, SnapshotName, VmName, VolumeName};
-use blixard_hypervisor::{self as hypervisor, Piece};
+use blixard_hypervisor::{self as hypervisor, FirmwareFiles, Piece};
 use blixard_repository::{Progress, stream};
 use clap::Args;
 use tempfile::NamedTempFile;
@@ -20,9 +21,6 @@ use super::interrupt;
 use super::jobs::ProgressBar;
 use super::output::{self, Output};
 use crate::failure::{Exit, Failure};
-
-/// Ending that the file of the UEFI variables adds to the name of the disk's file.
-const VARIABLES_ENDING: &str = ".uefi-vars.fd";
 
 /// Arguments of `blixard vm export-disk`.
 #[derive(Debug, Args)]
@@ -51,13 +49,15 @@ pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()>
         bail!(Failure::usage(format!("{}: {problem}", file.display())).next_step("name a new file"));
     }
     let vm = client.vm(&name).await?;
-    let variables = until_interrupted(export(client, &vm, (snapshot.as_ref(), volume.as_ref()), &file)).await?;
+    let firmware = until_interrupted(export(client, &vm, (snapshot.as_ref(), volume.as_ref()), &file)).await?;
 
     let mut written = vec![file.clone()];
-    if let Some(variables) = variables {
-        let mut path = file.into_os_string();
-        path.push(VARIABLES_ENDING);
-        std::fs::write(&path, variables).with_context(|| format!("write {}", path.display()))?;
+    for (kind, content) in firmware {
+        let mut path = file.clone().into_os_string();
+        path.push(format!(".{}", kind.name()));
+        // The state of a TPM has the guest's secrets.
+        let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        created.and_then(|mut file| file.write_all(&content)).with_context(|| format!("write {}", path.display()))?;
         written.push(path.into());
     }
     let names: Vec<String> = written.iter().map(|path| path.display().to_string()).collect();
@@ -74,13 +74,13 @@ pub(super) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Resu
     }
 }
 
-/// Creates the file with a VM's disk or volume, whole or not at all. Returns the UEFI variables.
+/// Creates the file with a VM's disk or volume, whole or not at all. Returns its firmware files.
 pub(super) async fn export(
     client: &Client,
     vm: &VmView,
     (snapshot, volume): (Option<&SnapshotName>, Option<&VolumeName>),
     path: &Path,
-) -> anyhow::Result<Option<Vec<u8>>> {
+) -> anyhow::Result<FirmwareFiles> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let file = NamedTempFile::new_in(folder).with_context(|| format!("create a file in {}", folder.display()))?;
     // The image comes first, because a running guest's writes take extra space on its node during the export.
@@ -108,10 +108,10 @@ pub(super) async fn export(
             std::iter::from_fn(|| stream::decode(&mut read_exact).transpose()).map(|piece| piece.and_then(count));
         hypervisor::flatten(base.as_ref(), &mut pieces, &output)
     };
-    let variables =
+    let firmware =
         tokio::task::spawn_blocking(write).await?.with_context(|| format!("export the disk of vm {}", vm.name))?;
     file.persist_noclobber(path).with_context(|| format!("create {}", path.display()))?;
-    Ok(variables)
+    Ok(firmware)
 }
 
 /// Downloads the disk of an image, if it has one, to a temporary file with the bytes that a guest reads.

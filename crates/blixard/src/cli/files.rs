@@ -101,14 +101,18 @@ impl Source {
         let report = move |step: &str, bytes| line.set(&format!("{step}: {}", output::bytes(bytes)));
         match tokio::task::spawn_blocking(move || unpack_disk(&path, &folder, &report)).await? {
             Ok(None) => Ok(source),
-            Ok(Some(disk)) => {
-                Ok(Self { bytes_total: Some(disk.metadata()?.len()), reader: Box::new(File::from_std(disk)), ..source })
-            }
+            Ok(Some(disk)) => Ok(Self::of_file(source.name, disk)?),
             Err(InspectError::Refused { reason, .. }) => {
                 bail!(Failure::new(Exit::Conflict, format!("{} cannot be used: {reason}", source.name)))
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Takes an open regular file, which is read from its position.
+    pub(super) fn of_file(name: String, file: std::fs::File) -> io::Result<Self> {
+        let bytes_total = Some(file.metadata()?.len());
+        Ok(Self { name, bytes_total, reader: Box::new(File::from_std(file)), failure: ReadFailure::default() })
     }
 
     /// Returns a name for messages.

@@ -27,7 +27,7 @@ use super::progress::ByteBar;
 use super::values;
 use crate::failure::{Exit, Failure};
 pub(super) use address::without_secrets;
-pub(super) use import::{import_entry, import_file, import_source, name_after};
+pub(super) use import::{Purpose, import_entry, import_file, import_source, name_after, upload};
 pub(super) use list_file::Entry;
 
 /// Commands of `blixard image`.

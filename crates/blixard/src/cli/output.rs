@@ -55,6 +55,11 @@ pub(super) struct Output {
 }
 
 impl Output {
+    /// Returns true if the result is shown to people.
+    pub(super) fn is_table(self) -> bool {
+        self.format == OutputFormat::Table
+    }
+
     /// Prints a result as JSON or YAML, as the text that `table` returns, or as the names that `names` returns.
     pub(super) fn show<T: Serialize, N: ToString>(
         self,

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{Client, ClientError, FaultKind, PutDefinition, PutVolume, ReplicaView, VolumeState, VolumeView};
-use blixard_core::{GroupName, Mebibytes, VmDefinition, VmName, VmPhase, VolumeName};
+use blixard_api::{Client, ClientError, PutVolume, ReplicaView, VolumeState, VolumeView};
+use blixard_core::{GroupName, ImageName, Mebibytes, VmName, VmPhase, VolumeName};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
@@ -16,26 +16,29 @@ use super::output::{self, Output, Table};
 use super::replicas::{self, FailoverArgs};
 use super::values;
 use super::vm::Waiting;
+use super::vm::set::edit;
 use crate::failure::{Exit, Failure};
 
 /// Interval at which the state of a volume is checked.
 const POLL: Duration = Duration::from_millis(100);
-/// Tries to change the definition of a VM that another client changes at the same time.
-const TRIES_MAX: u32 = 5;
 
 /// Commands of `blixard volume`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Create an empty volume. It gets the node of the first VM that has it.
+    /// Create a volume, empty or as a copy of an image. It gets the node of the first VM that has it.
     #[command(after_help = "Examples:
   blixard volume create data --size 100G
-  blixard volume create data --size 100G --replicas 1")]
+  blixard volume create data --size 100G --replicas 1
+  blixard volume create data --image old-disk")]
     Create {
         #[command(flatten)]
         volume: Named,
-        /// The size, such as 100G.
-        #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
-        size: u64,
+        /// The size, such as 100G. Default for --image: that of its disk.
+        #[arg(long, value_name = "SIZE", value_parser = values::mebibytes, required_unless_present = "image")]
+        size: Option<u64>,
+        /// Begin with the content of this image, which `blixard image import --data` makes of a disk's file.
+        #[arg(long, value_name = "NAME")]
+        image: Option<ImageName>,
         /// Keep this many copies on other nodes, also while no VM has the volume.
         #[arg(long, value_name = "N", value_parser = values::replicas)]
         replicas: Option<u8>,
@@ -129,8 +132,8 @@ impl Named {
 
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Create { volume, size, replicas } => {
-            let view = put(client, &volume.name, Some(size), replicas, true).await?;
+        Verb::Create { volume, size, image, replicas } => {
+            let view = create(client, &volume.name, size, image, replicas).await?;
             volume.show(&view, &format!("is created; `blixard volume attach {} VM` gives it to a VM", volume.name))
         }
         Verb::List(output) => output.show(
@@ -142,7 +145,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Attach { volume, vm, waiting } => attach(client, &volume, &vm, waiting).await,
         Verb::Detach { volume, force, waiting } => detach(client, &volume, force, waiting).await,
         Verb::Set { volume, size, replicas } => {
-            let view = put(client, &volume.name, size, replicas, false).await?;
+            let mut request = PutVolume::default();
+            (request.size, request.replicas) = (size.map(Mebibytes), replicas);
+            let view = client.put_volume(&volume.name, &request).await?;
             let later = if size.is_some() { update_guest(client, &view).await? } else { String::new() };
             let (size, replicas) = (output::mebibytes(view.size_mib), view.replicas);
             volume.show(&view, &format!("has {size}, replicas: {replicas}{later}"))
@@ -164,15 +169,23 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     .await
 }
 
-async fn put(
+/// Creates a volume. Without a size, it has that of its image.
+pub(super) async fn create(
     client: &Client,
     name: &VolumeName,
     size_mib: Option<u64>,
+    image: Option<ImageName>,
     replicas: Option<u8>,
-    only_new: bool,
 ) -> Result<VolumeView, ClientError> {
+    let size_mib = match (size_mib, &image) {
+        (None, Some(image)) => {
+            Some(client.image(image).await?.manifest.disk().map_or(1, |disk| disk.virtual_bytes.div_ceil(1 << 20)))
+        }
+        _ => size_mib,
+    };
     let mut request = PutVolume::default();
-    (request.size, request.replicas, request.only_new) = (size_mib.map(Mebibytes), replicas, only_new);
+    (request.size, request.image, request.replicas, request.only_new) =
+        (size_mib.map(Mebibytes), image, replicas, true);
     client.put_volume(name, &request).await
 }
 
@@ -214,24 +227,6 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
     named.output.show(&status, text, |_| vec![&named.name])
 }
 
-/// Changes the definition of a VM, without overwriting a change of another client.
-async fn edit(client: &Client, vm: &VmName, change: impl Fn(&mut VmDefinition)) -> Result<(), ClientError> {
-    let (mut read, mut tries) = (client.definition(vm).await?, 1);
-    loop {
-        let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
-        change(&mut request.definition);
-        let error = match client.put_definition(vm, &request).await {
-            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict && tries < TRIES_MAX => fault,
-            written => return written.map(drop),
-        };
-        let again = client.definition(vm).await?;
-        if again.id != read.id || again.revision == read.revision {
-            return Err(error.into());
-        }
-        (read, tries) = (again, tries + 1);
-    }
-}
-
 /// Has the running guest of a volume take it in its present size. Returns the end of a line if that has failed.
 async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<String> {
     let Some(vm) = volume.vm.as_ref().filter(|_| volume.state == VolumeState::Attached) else {
@@ -249,7 +244,8 @@ async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<St
 async fn attach(client: &Client, volume: &Named, vm: &VmName, waiting: Waiting) -> anyhow::Result<()> {
     let name = &volume.name;
     edit(client, vm, |definition| {
-        definition.volumes.extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)))
+        definition.volumes.extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)));
+        Ok(())
     })
     .await?;
     if client.vm(vm).await?.node.is_none() {
@@ -283,7 +279,11 @@ async fn detach(client: &Client, volume: &Named, force: bool, waiting: Waiting) 
         }
     }
 
-    edit(client, vm, |definition| definition.volumes.retain(|listed| listed != name)).await?;
+    edit(client, vm, |definition| {
+        definition.volumes.retain(|listed| listed != name);
+        Ok(())
+    })
+    .await?;
     if is_in_guest && force {
         let unplugged = client.unplug(vm, name).await;
         unplugged.map_err(|error| {

@@ -10,16 +10,29 @@ use crate::program::{TIMEOUT, eventually};
 
 const CD_SECTOR: usize = 2048;
 
-/// Returns a CD whose boot code writes `CD!` to the serial port, and halts.
-fn installer() -> Vec<u8> {
+/// Returns boot code that writes a text to the serial port, and halts.
+fn boot_code(text: &str) -> Vec<u8> {
+    // cli; mov dx, 0x3f8; for each letter: mov al, letter; out dx, al; then: hlt; jmp back.
+    let letters = text.bytes().flat_map(|letter| [0xb0, letter, 0xee]);
+    [0xfa, 0xba, 0xf8, 0x03].into_iter().chain(letters).chain([0xf4, 0xeb, 0xfd]).collect()
+}
+
+/// Returns a disk whose boot code writes `HD!`.
+pub(crate) fn installed_disk() -> Vec<u8> {
+    let mut disk = boot_code("HD!");
+    disk.resize(1 << 20, 0);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    disk
+}
+
+/// Returns a CD whose boot code writes `CD!`.
+pub(crate) fn installer() -> Vec<u8> {
     let mut catalog = [0; 64];
     catalog[0] = 1;
     // The checksum and the signature of the first entry, then a bootable entry of one sector in sector 19.
     catalog[28..32].copy_from_slice(&[0xaa, 0x55, 0x55, 0xaa]);
     (catalog[32], catalog[38], catalog[40]) = (0x88, 4, 19);
-    // cli; mov dx, 0x3f8; for each letter: mov al, letter; out dx, al; then: hlt; jmp back.
-    let letters = b"CD!".iter().flat_map(|letter| [0xb0, *letter, 0xee]);
-    let code: Vec<u8> = [0xfa, 0xba, 0xf8, 0x03].into_iter().chain(letters).chain([0xf4, 0xeb, 0xfd]).collect();
+    let code = boot_code("CD!");
     let mut cd = vec![0; 512 * CD_SECTOR];
     let parts: [(usize, &[u8]); 5] = [
         (16 * CD_SECTOR, b"\x01CD001\x01"),
@@ -80,6 +93,11 @@ fn a_cd_and_a_disk_for_uefi_boot() {
         "the firmware keeps its variables in the vm's folder"
     );
     assert_eq!(vm["options"]["screen"], true, "a VM that boots from a disk has a screen");
+
+    // Microsoft has not signed this kernel.
+    run("vm create secure --image uefi --secure-boot").ends_with(0);
+    prints("secure", "Access Denied");
+    run("vm delete secure").ends_with(0);
 
     cluster.import_tiny(1);
     run("vm create kernel --image tiny --no-wait").ends_with(0);

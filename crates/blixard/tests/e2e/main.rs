@@ -26,6 +26,7 @@ mod forwarding;
 mod full_disk;
 mod guest_network;
 mod guests;
+mod hardware;
 mod http_client;
 mod http_server;
 mod latency;

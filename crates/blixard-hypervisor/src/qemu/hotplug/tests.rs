@@ -44,6 +44,7 @@ impl PausedQemu {
         let line = command_line(
             machine,
             Backends {
+                uses_io_uring: false,
                 launch,
                 firmware: None,
                 volumes: "".as_ref(),

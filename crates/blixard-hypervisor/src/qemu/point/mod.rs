@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 use super::QemuDriver;
 use super::machine::Machine;
 use crate::driver::GuestError;
-use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE};
+use crate::folder::{DISK_FILE, Folder};
 use crate::launch::{Launch, Volume};
-use crate::point::{CHUNK_BYTES, GuestActivity, Piece, Place, StoredDisk, Tracking};
+use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Place, StoredDisk, Tracking};
 use crate::qmp::block::POINT_SLOTS;
 use crate::spec::BaseDisk;
 
@@ -138,7 +138,9 @@ impl QemuDriver {
         sink: Sink<'_>,
     ) -> io::Result<()> {
         if let Some(disk) = launch.disks.first() {
-            variables_in_file(folder)?.map(&mut *sink).transpose()?;
+            for file in FirmwareFile::ALL {
+                firmware_in_file(folder, *file)?.map(&mut *sink).transpose()?;
+            }
             stopped::read(self, folder, None, (base_of(launch)?, disk.bytes.unwrap_or(0)), tracking, sink)?;
         }
         launch.volumes.iter().try_for_each(|volume| self.read_stored_disk(&stored(volume), tracking, sink))
@@ -175,20 +177,20 @@ fn base_of(launch: &Launch) -> io::Result<Option<&BaseDisk>> {
     Ok(launch.disks.first().and_then(|disk| disk.base.as_ref()))
 }
 
-/// Reads UEFI variables that no guest uses.
-fn variables_in_file(folder: &Folder) -> io::Result<Option<Piece>> {
-    let file = match File::open(folder.path().join(VARIABLES_FILE)) {
+/// Reads a firmware file, if the VM has it. A guard replaces that of the TPM as a whole, so its guest may run.
+fn firmware_in_file(folder: &Folder, file: FirmwareFile) -> io::Result<Option<Piece>> {
+    let opened = match File::open(folder.path().join(file.name())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file?,
+        opened => opened?,
     };
     let mut content = Vec::new();
-    file.take(CHUNK_BYTES + 1).read_to_end(&mut content)?;
-    variables_piece(content).map(Some)
+    opened.take(CHUNK_BYTES + 1).read_to_end(&mut content)?;
+    firmware_piece(file, content).map(Some)
 }
 
-fn variables_piece(content: Vec<u8>) -> io::Result<Piece> {
+fn firmware_piece(file: FirmwareFile, content: Vec<u8>) -> io::Result<Piece> {
     if content.len() as u64 > CHUNK_BYTES {
-        return Err(io::Error::other(format!("the UEFI variables have more than {CHUNK_BYTES} bytes")));
+        return Err(io::Error::other(format!("{} has more than {CHUNK_BYTES} bytes", file.name())));
     }
-    Ok(Piece::Variables(content))
+    Ok(Piece::Firmware(file, content))
 }

@@ -10,10 +10,10 @@ use super::stopped::{OpenDisk, create_if_missing, grow_to};
 use super::{Pieces, base_of};
 use crate::Migrator;
 use crate::disk::overlay;
-use crate::folder::{DISK_FILE, Folder, VARIABLES_FILE, replace_file};
+use crate::folder::{DISK_FILE, Folder, remove_file, replace_file};
 use crate::launch::Launch;
 use crate::migration::{SavedGuest, has_arrived};
-use crate::point::{Piece, Place, StoredDisk};
+use crate::point::{FirmwareFile, FirmwareFiles, Piece, Place, StoredDisk};
 use crate::root::{rename, write_as_stopped};
 
 /// File in which a restore builds a new disk.
@@ -37,12 +37,13 @@ impl QemuDriver {
         record_as_stopped(&folder, launch)?;
         SavedGuest::discard(&folder)?;
 
-        let (mut built, variables_file) = (Vec::new(), folder.path().join(VARIABLES_FILE));
-        let replaced = self.build_disks(&folder, launch, pieces, &mut built).and_then(|variables| {
-            match variables {
-                Some(variables) => replace_file(&variables_file, &variables)?,
-                None if variables_file.exists() => fs::remove_file(&variables_file)?,
-                None => {}
+        let mut built = Vec::new();
+        let replaced = self.build_disks(&folder, launch, pieces, &mut built).and_then(|firmware| {
+            for file in FirmwareFile::ALL {
+                let path = folder.path().join(file.name());
+                firmware
+                    .get(file)
+                    .map_or_else(|| remove_file(&path).map(drop), |content| replace_file(&path, content))?;
             }
             built
                 .iter()
@@ -56,20 +57,16 @@ impl QemuDriver {
         replaced
     }
 
-    /// Writes each disk of a point to [`RESTORED_FILE`] in its folder, which it adds to `built`. Returns the point's UEFI
-    /// variables.
+    /// Writes each disk of a point to [`RESTORED_FILE`] in its folder, which it adds to `built`. Returns the point's
+    /// firmware files.
     fn build_disks(
         &self,
         own: &Folder,
         launch: &Launch,
         pieces: Pieces<'_>,
         built: &mut Vec<Folder>,
-    ) -> io::Result<Option<Vec<u8>>> {
-        let (variables, mut next) = match pieces.next().transpose()? {
-            Some(Piece::Variables(content)) => (Some(content), pieces.next().transpose()?),
-            other => (None, other),
-        };
-
+    ) -> io::Result<FirmwareFiles> {
+        let (firmware, mut next) = FirmwareFile::take_all(&mut || pieces.next().transpose())?;
         while let Some(piece) = next {
             let Piece::Disk { volume, bytes, is_incremental: false, .. } = piece else { return Err(misplaced()) };
             let (folder, base, size) = match (&volume, built.is_empty()) {
@@ -97,7 +94,7 @@ impl QemuDriver {
             // An interrupted restore begins again, so it needs only the last flush.
             next = OpenDisk::start(self, &folder, RESTORED_FILE, base)?.write(pieces, Duration::MAX)?;
         }
-        if built.is_empty() { Err(misplaced()) } else { Ok(variables) }
+        if built.is_empty() { Err(misplaced()) } else { Ok(firmware) }
     }
 
     pub(in crate::qemu) fn write_stored_disk(&self, disk: &StoredDisk, content: Pieces<'_>) -> io::Result<()> {

@@ -13,12 +13,12 @@ use super::super::argv::VARIABLES_NODE;
 use super::super::drives::disk_node;
 use super::super::live::{agent, monitor};
 use super::super::machine::{Machine, PluggedVolume};
-use super::{Sink, Source, bitmaps, export, variables_in_file, variables_piece};
+use super::{Sink, Source, bitmaps, export, firmware_in_file, firmware_piece};
 use crate::disk::overlay;
 use crate::driver::GuestError;
 use crate::folder::{FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
 use crate::nbd::Export;
-use crate::point::{CHUNK_BYTES, GuestActivity, Tracking};
+use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Tracking};
 use crate::qmp::Session;
 use crate::qmp::agent::{GuestFsfreezeFreeze, GuestFsfreezeThaw};
 use crate::qmp::block::{Backing, BlockNode, Cache, Discard, POINT_NODES, POINT_SLOTS, Storage, point_name};
@@ -40,6 +40,7 @@ pub(super) struct TakenPoint {
     slot: usize,
     disks: Vec<(Source, Export)>,
     variables: Option<Export>,
+    tpm: Option<Piece>,
     was_frozen: bool,
 }
 
@@ -143,6 +144,8 @@ pub(super) fn take(
 
     let freeze = if tracking.is_some_and(|tracking| tracking.is_replica) { None } else { Freeze::begin(folder) };
     let taken = monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
+    // The TPM is at least as new as the disks, so it has each key that they need.
+    let tpm = if has_disk { firmware_in_file(folder, FirmwareFile::Tpm) } else { Ok(None) };
     let was_frozen = freeze.is_some_and(|freeze| freeze.end(folder));
     taken?;
 
@@ -157,7 +160,7 @@ pub(super) fn take(
         .into_iter()
         .enumerate()
         .map(|(index, it)| connect(index, it.changes.as_deref()).map(|export| (it, export)));
-    Ok(TakenPoint { slot, disks: disks.collect::<io::Result<_>>()?, variables, was_frozen })
+    Ok(TakenPoint { slot, disks: disks.collect::<io::Result<_>>()?, variables, tpm: tpm?, was_frozen })
 }
 
 impl TakenPoint {
@@ -168,11 +171,15 @@ impl TakenPoint {
         sink: Sink<'_>,
     ) -> Result<GuestActivity, GuestError> {
         let variables = match &mut self.variables {
-            Some(variables) => Some(variables_piece(variables.read(0..variables.bytes.min(CHUNK_BYTES + 1))?)?),
-            None if self.disks.iter().any(|(source, _)| source.volume.is_none()) => variables_in_file(folder)?,
+            Some(variables) => {
+                Some(firmware_piece(FirmwareFile::Variables, variables.read(0..variables.bytes.min(CHUNK_BYTES + 1))?)?)
+            }
+            None if self.disks.iter().any(|(source, _)| source.volume.is_none()) => {
+                firmware_in_file(folder, FirmwareFile::Variables)?
+            }
             None => None,
         };
-        variables.map(&mut *sink).transpose()?;
+        variables.into_iter().chain(self.tpm).try_for_each(&mut *sink)?;
         for (source, export) in &mut self.disks {
             export::read_disk(export, source, 2, tracking, sink)?;
         }

@@ -103,8 +103,16 @@ fn reserving_space(
     })
 }
 
+#[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct Purpose {
+    /// True for a CD or disk that need not boot.
+    #[serde(default)]
+    pub(super) data: bool,
+}
+
 pub(super) async fn add(
     State(server): State<Server>,
+    Query(purpose): Query<Purpose>,
     Body(context, request): Body<AddImage>,
 ) -> Result<Json<ImageView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
@@ -133,8 +141,10 @@ pub(super) async fn add(
             (Manifest::Kernel { kernel: kernel_part, initrd, root, cmdline }, index)
         }
     };
-    let mode =
-        crate::agent::boot_mode_of(&server.inner.images, &manifest).await?.map_err(|error| refused("disk", error))?;
+    let mode = match crate::agent::boot_mode_of(&server.inner.images, &manifest).await? {
+        Err(InspectError::Refused { .. }) if purpose.data => blixard_core::BootMode::default(),
+        mode => mode.map_err(|error| refused("disk", error))?,
+    };
     let id = manifest.id();
     let me = server.inner.me;
     let importing = server.inner.agent.import(id, &manifest).await?;

@@ -1,16 +1,26 @@
 //! Requests for this node's figures, log lines and dashboard.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use anyhow::Context;
 use axum::extract::State;
-use blixard_api::{DashboardLinkView, Fault, FaultKind, HistoryView, LogPage, LogSearch};
-use blixard_core::VmId;
+use blixard_api::{DashboardLinkView, Fault, FaultKind, HistoryView, LogPage, LogSearch, UsageView};
+use blixard_core::{EndpointId, NodeId, VmId};
+use futures::StreamExt;
+use http::Method;
 use serde::Deserialize;
 
 use super::forward::ById;
+use super::peer_client::request_for_client;
 use super::request::{Query, RequestContext};
 use super::response::Json;
 use super::state::Server;
 use crate::logs::Filter;
+
+/// Time for which a list of VMs waits for their use, and the number of nodes that are asked at once.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
+const USAGE_REQUESTS_MAX: usize = 64;
 
 /// Selects the time that figures cover.
 #[derive(Debug, Clone, Copy, schemars::JsonSchema, Deserialize)]
@@ -37,6 +47,40 @@ pub(super) async fn vm_history(
     Query(span): Query<Span>,
 ) -> Result<Json<HistoryView>, Fault> {
     history(&server, Some(vm), span).await
+}
+
+/// Lists the use of the VMs on all nodes that answer in time.
+pub(super) async fn usage(State(server): State<Server>, context: RequestContext) -> Json<Vec<UsageView>> {
+    let (hosts, me) = (server.inner.raft.read(hosts_of_vms), server.inner.me);
+    let ask = |host: (NodeId, EndpointId)| {
+        let server = server.clone();
+        async move {
+            if host.0 == me {
+                return local_usage(&server).await;
+            }
+            let views: Result<Vec<UsageView>, _> =
+                request_for_client(&server, host, context.caller.0, Method::GET, "/usage", None::<&()>).await;
+            views.unwrap_or_default()
+        }
+    };
+    let answers = futures::stream::iter(hosts).map(ask).buffer_unordered(USAGE_REQUESTS_MAX);
+    Json(answers.take_until(tokio::time::sleep(USAGE_TIMEOUT)).concat().await)
+}
+
+/// Returns the nodes that have VMs, except those that are known to be lost.
+fn hosts_of_vms(state: &blixard_core::State) -> BTreeMap<NodeId, EndpointId> {
+    let nodes = state.vms.values().filter_map(|vm| state.nodes.get(&vm.placement?.node));
+    nodes.filter(|node| !state.history.lost.contains(&node.id)).map(|node| (node.id, node.endpoint)).collect()
+}
+
+/// Lists the use of the VMs that are placed on this node.
+pub(super) async fn local_usage(server: &Server) -> Vec<UsageView> {
+    let (history, me) = (server.inner.history.clone(), server.inner.me);
+    let mut views = blixard_runtime::tasks::blocking(move || history.usage()).await.unwrap_or_default();
+    server.inner.raft.read(|state| {
+        views.retain(|view| state.vms.get(&view.vm).and_then(|vm| vm.placement).is_some_and(|at| at.node == me))
+    });
+    views
 }
 
 pub(super) async fn log(State(server): State<Server>, Query(search): Query<LogSearch>) -> Result<Json<LogPage>, Fault> {

@@ -23,7 +23,7 @@ use super::request::{Path, Query};
 use super::response::Json;
 use super::route::MemberRoute;
 use super::state::Server;
-use super::{cache, changes, queue, recovery, shares};
+use super::{cache, changes, monitoring, queue, recovery, shares};
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
@@ -52,6 +52,9 @@ fn table() -> impl Iterator<Item = MemberRoute> {
         route(Some(Viewer), GET, "/transfers", async |State(server): State<Server>| Json(queue::local_view(&server))),
         route(Some(Viewer), GET, "/shares", async |State(server): State<Server>| {
             Json(shares::local_view(&server).await)
+        }),
+        route(Some(Viewer), GET, "/usage", async |State(server): State<Server>| {
+            Json(monitoring::local_usage(&server).await)
         }),
         route(Some(Viewer), GET, "/changes", changes::watch_here),
         route(None, GET, "/clock", async |State(_): State<Server>| Json(clock::now())),

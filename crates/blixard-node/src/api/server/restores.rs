@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::body::Body;
 use super::images;
+use super::request::Query;
 use super::request::{Path, RequestContext};
 use super::response::Json;
 use super::state::Server;
@@ -55,7 +56,8 @@ pub(super) async fn import_image(
             import_file(&server, &target, (store.clone(), manifest.clone()), file, progress.clone()).await?;
         }
         let request = AddImage { name, source: source_of(&manifest.vm.image) };
-        images::add(State(server), Body(context, request)).await.map(drop)
+        // The image has served the VM before, so it need not prove that it boots.
+        images::add(State(server), Query(images::Purpose { data: true }), Body(context, request)).await.map(drop)
     }))
 }
 
@@ -165,6 +167,10 @@ fn definition_for(
         definition.firmware = Some(subject.boot_mode.firmware);
     }
 
+    // A backup has no CDs, apart from the VM's own image.
+    for drive in &mut definition.hardware.cds {
+        drive.image.take_if(|name| state.image_named(name).is_none());
+    }
     definition.placement.node.take_if(|node| !state.nodes.contains_key(node));
     if let Some(policy) = definition.backup.as_mut().filter(|policy| state.target(&policy.target).is_err()) {
         policy.target = target.clone();

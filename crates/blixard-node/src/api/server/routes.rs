@@ -111,6 +111,14 @@ pub(super) fn table() -> Vec<Route> {
             json::<HistoryView>,
         )
         .about(Node, "/history"),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/usage",
+            monitoring::usage,
+            "List the resources that VMs use now.",
+            json::<Vec<blixard_api::UsageView>>,
+        ),
         route(Operator, Method::GET, "/v1/logs", monitoring::log, "Search a node's log.", json::<LogPage>)
             .about(Node, "/logs"),
         route(Viewer, Method::GET, "/v1/changes", changes::watch, "Follow notices of changes.", lines::<ChangeView>),

@@ -50,7 +50,9 @@ pub(super) async fn put(
         (Ok(view), _) if !request.only_new => (view.id, view.definition()),
         (_, Some(size)) => {
             let id = blake3::hash(&new_id(context)?).as_bytes().first_chunk().copied().unwrap_or_default();
-            (DiskId(id), VolumeDefinition::new(name.clone(), size))
+            let mut definition = VolumeDefinition::new(name.clone(), size);
+            definition.image = request.image;
+            (DiskId(id), definition)
         }
         (Err(unknown), None) if !request.only_new => return Err(unknown.clone()),
         (_, None) => return Err(Fault::bad_request("a new volume needs a `size`")),

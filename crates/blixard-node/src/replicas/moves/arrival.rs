@@ -143,11 +143,8 @@ impl Replicas {
         let (id, me) = (DiskId::of_vm(vm), self.inner.me);
         self.show(vm, MoveActivity::Image);
         let has_image = |state: &State| {
-            state
-                .vms
-                .get(&vm)
-                .and_then(|vm| state.images.get(&vm.image()))
-                .is_some_and(|image| image.holders.contains(&me))
+            let is_here = |image| state.images.get(&image).is_some_and(|image| image.holders.contains(&me));
+            state.vms.get(&vm).is_some_and(|vm| state.images_of(vm).all(is_here))
         };
         self.until(has_image).await;
 

@@ -41,7 +41,7 @@ pub(in crate::cli) async fn run(node: NodeAddress, export: Export) -> anyhow::Re
     // The label says which file has made a VM, and this is another file.
     vms.iter_mut().for_each(|vm| drop(vm.labels.remove(PROJECT_LABEL)));
 
-    let used: BTreeSet<_> = vms.iter().map(|vm| &vm.image).collect();
+    let used: BTreeSet<_> = vms.iter().flat_map(|vm| vm.hardware.cd_images().chain([&vm.image])).collect();
     let images = images.into_iter().filter(|image| used.contains(&image.name));
     let images = images.map(|image| ImageEntry { name: image.name, id: Some(image.id), from: None, checksum: None });
     let is_everything = export.names.is_empty() && export.labels.filters.is_empty();

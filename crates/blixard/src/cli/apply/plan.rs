@@ -86,9 +86,9 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
 
     let step = |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
     let mut plan = Plan {
-        images,
         networks: networks::plan(client, source).await?,
-        volumes: volumes::plan(client, source).await?,
+        volumes: volumes::plan(client, source, &images).await?,
+        images,
         vms: source.vms.iter().map(step).collect(),
         left_over: Vec::new(),
     };
@@ -228,7 +228,8 @@ impl Step {
         if let Some((request, _)) = &self.request {
             let lacks_volume = request.definition.volumes.iter().any(|name| volumes.contains(name));
             let lacks_lan = request.definition.lan_cards().any(|(name, _)| lans.contains(name));
-            if lacks_lan || lacks_volume || request.only_new && images.contains(&request.definition.image) {
+            let lacks_cd = request.definition.hardware.cd_images().any(|name| images.contains(name));
+            if lacks_lan || lacks_volume || lacks_cd || request.only_new && images.contains(&request.definition.image) {
                 return Ok(());
             }
             let mut request = request.clone();

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use blixard_api::{Client, PutVolume, VolumeView};
-use blixard_core::VolumeDefinition;
+use blixard_core::{ImageName, VolumeDefinition};
 use serde::Serialize;
 
 use super::super::vm::retry::{RETRY_TIMEOUT, retry};
@@ -18,8 +18,9 @@ pub(super) struct VolumeStep {
     position: String,
 }
 
-/// Returns the volumes of a file that differ from the cluster's, after the node has checked them.
-pub(super) async fn plan(client: &Client, source: &Source) -> anyhow::Result<Vec<VolumeStep>> {
+/// Returns the volumes of a file that differ from the cluster's, after the node has checked those that need
+/// none of the `missing` images.
+pub(super) async fn plan(client: &Client, source: &Source, missing: &[ImageName]) -> anyhow::Result<Vec<VolumeStep>> {
     if source.volumes.is_empty() {
         return Ok(Vec::new());
     }
@@ -29,17 +30,23 @@ pub(super) async fn plan(client: &Client, source: &Source) -> anyhow::Result<Vec
     let mut steps = Vec::new();
     for wanted in &source.volumes {
         let known = present.iter().find(|view| view.name == wanted.value.name).map(VolumeView::definition);
-        if known.as_ref() != Some(&wanted.value) {
-            let position = source.position(wanted.referenced);
-            steps.push(VolumeStep { definition: wanted.value.clone(), is_new: known.is_none(), position });
+        let mut definition = wanted.value.clone();
+        definition.image = definition.image.filter(|_| known.is_none());
+        if known.as_ref() != Some(&definition) {
+            let step = VolumeStep { definition, is_new: known.is_none(), position: source.position(wanted.referenced) };
+            if step.definition.image.as_ref().is_none_or(|image| !missing.contains(image)) {
+                write(client, std::slice::from_ref(&step), true).await?;
+            }
+            steps.push(step);
         }
     }
-    write(client, &steps, true).await.map(|()| steps)
+    Ok(steps)
 }
 
 pub(super) async fn write(client: &Client, steps: &[VolumeStep], dry_run: bool) -> anyhow::Result<()> {
-    for VolumeStep { definition: VolumeDefinition { name, size, replicas, .. }, position, .. } in steps {
+    for VolumeStep { definition: VolumeDefinition { name, size, replicas, image, .. }, position, .. } in steps {
         let mut request = PutVolume::default();
+        request.image.clone_from(image);
         (request.size, request.replicas, request.dry_run) = (Some(*size), Some(*replicas), dry_run);
         let put = async |client: &Client| client.put_volume(name, &request).await;
         let written = retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", put).await;

@@ -15,7 +15,10 @@ use super::plan::{Action, Plan, Step, missing_images, patiently};
 pub(super) async fn import_images(client: &Client, source: &Source, plan: &Plan) -> anyhow::Result<()> {
     for entry in source.images.iter().filter(|entry| plan.images.contains(&entry.value.name)) {
         let ImageEntry { name, from: Some(from), checksum, .. } = &entry.value else { continue };
-        let imported = image::import_source(client, name, from, checksum.as_deref(), &source.folder).await;
+        let is_cd = source.vms.iter().any(|vm| vm.value.hardware.cd_images().any(|cd| cd == name));
+        let is_content = source.volumes.iter().any(|volume| volume.value.image.as_ref() == Some(name));
+        let purpose = if is_cd || is_content { image::Purpose::Data } else { image::Purpose::Boot };
+        let imported = image::import_source(client, name, from, checksum.as_deref(), &source.folder, purpose).await;
         imported.with_context(|| format!("{}: import image {name}", source.position(entry.referenced)))?;
     }
     missing_images(client, source).await.map(drop)

@@ -97,7 +97,7 @@ fn write_files(repository: &Repository, id: PointId, folder: &Path, progress: &P
         }
     }
 
-    let variables =
+    let firmware =
         hypervisor::flatten(base.as_ref(), &mut store.pieces(&manifest, &|it| it.is_none(), progress)?, &disk)?;
     for serial in manifest.point.volumes.iter().map(|volume| volume.serial.as_str()) {
         let mut pieces = store.pieces(&manifest, &|it| it == Some(serial), progress)?;
@@ -106,10 +106,9 @@ fn write_files(repository: &Repository, id: PointId, folder: &Path, progress: &P
     // The definition of a newer release is no reason to keep the disk back.
     let definition =
         manifest.vm.definition().ok().map(|definition| serde_json::to_vec_pretty(&definition)).transpose()?;
-    for (name, content) in [("uefi-vars.fd", variables), ("definition.json", definition)] {
-        if let Some(content) = content {
-            create(name).and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all()))?;
-        }
+    let firmware = firmware.into_iter().map(|(file, content)| (file.name(), content));
+    for (name, content) in firmware.chain(definition.map(|content| ("definition.json", content))) {
+        create(name).and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all()))?;
     }
     Ok(names)
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_api::{AddImage, BlobView, Client, ComparedView, ImageSource, ImageView};
+use blixard_api::{AddImage, BlobView, Client, ClientError, ComparedView, ImageSource, ImageView};
 use blixard_core::{BlobHash, ImageName, Manifest, VmName};
 use clap::Args;
 use serde::Serialize;
@@ -49,11 +49,32 @@ pub(in crate::cli) struct Import {
     /// Use the present disk of this VM, with the kernel of its image if that has one.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["disk", "kernel", "checksum", "initrd", "root", "cmdline"])]
     from_vm: Option<VmName>,
+    /// Import a disk or CD that need not boot, for `blixard volume create --image` or `blixard vm cd insert`.
+    #[arg(long, conflicts_with = "kernel")]
+    data: bool,
     /// Compare with this image: print how much of the new image a node would fetch that already has this one.
     #[arg(long, value_name = "NAME")]
     base: Option<ImageName>,
     #[command(flatten)]
     output: Output,
+}
+
+/// What an image is imported for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli) enum Purpose {
+    Boot,
+    /// Content of a volume or a CD drive.
+    Data,
+}
+
+impl Purpose {
+    /// Adds an image whose files are uploaded.
+    pub(in crate::cli) async fn add(self, client: &Client, request: &AddImage) -> Result<ImageView, ClientError> {
+        match self {
+            Self::Boot => client.add_image(request).await,
+            Self::Data => client.add_data_image(request).await,
+        }
+    }
 }
 
 /// New image, and the part of its content that is new.
@@ -210,7 +231,8 @@ async fn add(node: &NodeAddress, name: ImageName, import: &Import, download: Opt
 
         let line = StatusLine::start();
         line.set(&format!("the node is checking image {name}"));
-        let image = client.add_image(&AddImage { name, source }).await?;
+        let purpose = if import.data { Purpose::Data } else { Purpose::Boot };
+        let image = purpose.add(client, &AddImage { name, source }).await?;
         let compared = match ensure_comparable(&image) {
             Ok(()) => {
                 let compared = client.compare_images(&image.name, base.as_ref()).await;
@@ -229,7 +251,7 @@ async fn add(node: &NodeAddress, name: ImageName, import: &Import, download: Opt
 
 /// Downloads the image of an entry of the library, and imports it.
 pub(in crate::cli) async fn import_entry(client: &Client, name: &ImageName, entry: &Entry) -> anyhow::Result<()> {
-    import_remote(client, name, &library::remote(name, entry).await?).await
+    import_remote(client, name, &library::remote(name, entry).await?, Purpose::Boot).await
 }
 
 /// Imports a disk from a URL, a name of the library, or a path that starts in `folder`.
@@ -239,34 +261,40 @@ pub(in crate::cli) async fn import_source(
     source: &str,
     checksum: Option<&str>,
     folder: &Path,
+    purpose: Purpose,
 ) -> anyhow::Result<()> {
     let file = folder.join(source);
     let remote = if file.is_file() { None } else { locate(source).await? };
     match (remote, checksum) {
-        (None, None) => import_file(client, name, &file).await,
+        (None, None) => import_file(client, name, &file, purpose).await,
         (None, Some(_)) => bail!(Failure::usage("a checksum is for downloads, and the disk is no URL")),
         (Some(mut remote), checksum) => {
             remote.checksum = checksum.map(Hashes::parse).transpose()?.or(remote.checksum);
-            import_remote(client, name, &remote).await
+            import_remote(client, name, &remote, purpose).await
         }
     }
 }
 
-async fn import_remote(client: &Client, name: &ImageName, remote: &Remote) -> anyhow::Result<()> {
+async fn import_remote(client: &Client, name: &ImageName, remote: &Remote, purpose: Purpose) -> anyhow::Result<()> {
     let import = async |download: &Download| {
-        add_disk(client, name, Source::open_disk(download.path(), Some(download.name())).await?).await
+        add_disk(client, name, Source::open_disk(download.path(), Some(download.name())).await?, purpose).await
     };
     with_download(remote, import).await
 }
 
 /// Imports a disk. The same content under the same name is no error.
-pub(in crate::cli) async fn import_file(client: &Client, name: &ImageName, file: &Path) -> anyhow::Result<()> {
-    add_disk(client, name, Source::open_disk(file, None).await?).await
+pub(in crate::cli) async fn import_file(
+    client: &Client,
+    name: &ImageName,
+    file: &Path,
+    purpose: Purpose,
+) -> anyhow::Result<()> {
+    add_disk(client, name, Source::open_disk(file, None).await?, purpose).await
 }
 
-async fn add_disk(client: &Client, name: &ImageName, source: Source) -> anyhow::Result<()> {
+async fn add_disk(client: &Client, name: &ImageName, source: Source, purpose: Purpose) -> anyhow::Result<()> {
     let disk = upload(client, source).await?.hash;
-    client.add_image(&AddImage { name: name.clone(), source: ImageSource::Disk { disk } }).await?;
+    purpose.add(client, &AddImage { name: name.clone(), source: ImageSource::Disk { disk } }).await?;
     Ok(())
 }
 
@@ -318,7 +346,7 @@ fn imported_text(imported: &Imported) -> String {
     text
 }
 
-async fn upload(client: &Client, source: Source) -> anyhow::Result<BlobView> {
+pub(in crate::cli) async fn upload(client: &Client, source: Source) -> anyhow::Result<BlobView> {
     let (name, failure) = (source.name().to_owned(), source.failure());
     let bar = ByteBar::start(&name, source.bytes_total());
     let sent = client.upload(source.into_stream(bar.clone())).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_api::{
     ChangeView, Client, ClientError, ClusterView, EventFilter, EventView, Followed, HistoryView, NodeTransfersView,
-    VmView,
+    UsageView, VmView,
 };
 use blixard_core::NodeId;
 use futures::stream::BoxStream;
@@ -27,6 +27,8 @@ const SLOW_AFTER: Duration = Duration::from_secs(5);
 const FOCUS_DELAY: Duration = Duration::from_millis(200);
 /// Shortest and longest wait before a retry.
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Time between two reads of the resources that VMs use.
+const USAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Most events in one update.
 const EVENTS_AT_ONCE_MAX: usize = 1000;
 /// Updates that may wait for the dashboard. The tasks pause when the queue is full, as during a console.
@@ -41,6 +43,8 @@ pub(super) enum Update {
     Disconnected(String),
     /// New events, oldest first.
     Events(Result<Vec<EventView>, String>),
+    /// Resources that VMs use, as far as they are known.
+    Usage(Vec<UsageView>),
     Transfers(Result<Vec<NodeTransfersView>, String>),
     History(Graphed, Result<HistoryView, String>),
 }
@@ -71,6 +75,7 @@ impl Feed {
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_status(switch, send.clone()));
         tasks.spawn(follow_events(client.clone(), send.clone()));
+        tasks.spawn(follow_usage(client.clone(), send.clone()));
         tasks.spawn(follow_focus(client.clone(), focused, send));
         Self { updates, client, focus, _tasks: tasks }
     }
@@ -224,6 +229,14 @@ async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<
         }
         failures += 1;
         sleep(backoff(failures)).await;
+    }
+}
+
+async fn follow_usage(clients: watch::Receiver<Client>, send: mpsc::Sender<Update>) {
+    while !send.is_closed() {
+        let client = clients.borrow().clone();
+        let _ = send.send(Update::Usage(client.usage().await.unwrap_or_default())).await;
+        sleep(USAGE_INTERVAL).await;
     }
 }
 

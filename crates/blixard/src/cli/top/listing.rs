@@ -60,13 +60,17 @@ pub(super) struct Listing {
 
 impl Listing {
     /// Shows vms. The filter also searches their labels and descriptions.
-    pub(super) fn show_vms(&mut self, vms: &[VmView]) {
-        self.show(vm::text::table(vms), vms, |vm, column| {
+    pub(super) fn show_vms(&mut self, vms: &[VmView], usage: &vm::text::Usage) {
+        self.show(vm::text::table(vms, usage), vms, |vm, column| {
+            let used = usage.get(&vm.id);
             let quantity = match column {
                 "NODE" => vm.node.map(|node| node.0),
                 "VCPUS" => Some(u64::from(vm.vcpus)),
                 "MEMORY" => Some(vm.memory_mib),
                 "DISK" => Some(vm.disk_mib),
+                "CPU-USE" => used.and_then(|it| it.cpu_permille),
+                "MEM-USE" => used.and_then(|it| it.memory_bytes),
+                "DISK-USE" => used.map(|it| it.disk_bytes),
                 "AGE" => Some(u64::MAX - vm.created_at.0),
                 _ => None,
             };
@@ -129,11 +133,15 @@ impl Listing {
     /// returns the row's id, quantity and keywords.
     fn show<T>(&mut self, table: Table, items: &[T], describe: impl Fn(&T, &str) -> (RowId, Option<u64>, String)) {
         let selected = self.selected_row().map(|row| row.id.clone());
+        let sorted_by = self.head.get(self.sort_column).cloned();
         let (mut cells, dropped_first) = table.into_cells();
         let width = |cell: &String| if cell.is_ascii() { cell.len() } else { Span::raw(cell).width() };
         let widest = |column: usize| cells.iter().map(|row| width(&row[column])).max().unwrap_or(0);
         self.widths = (0..cells[0].len()).map(widest).collect();
         (self.head, self.dropped_first, self.total) = (cells.remove(0), dropped_first, items.len());
+        // Columns come and go. The order stays with its column while that exists.
+        let kept = sorted_by.and_then(|name| self.head.iter().position(|head| *head == name));
+        self.sort_column = kept.unwrap_or(0);
         let (column, filter) = (self.sort_column, self.filter.to_lowercase());
         let rows = cells.into_iter().zip(items).map(|(cells, item)| {
             let (id, quantity, keywords) = describe(item, &self.head[column]);

@@ -76,6 +76,7 @@ pub(super) struct Dashboard {
     pub(super) vms: Vec<VmView>,
     /// The VMs as they were received, while `vms` shows them as unknown because no node answers.
     received_vms: Option<Vec<VmView>>,
+    usage: text::Usage,
     transfers: Option<Result<Vec<NodeTransfersView>, String>>,
     events: Vec<EventView>,
     /// Reason why no events arrive.
@@ -125,6 +126,7 @@ impl Dashboard {
             cluster: None,
             vms: Vec::new(),
             received_vms: None,
+            usage: text::Usage::new(),
             transfers: None,
             events: Vec::new(),
             events_problem: None,
@@ -148,7 +150,7 @@ impl Dashboard {
         let listing = &mut self.listings[self.tab as usize];
         if std::mem::take(&mut self.is_outdated) {
             match self.tab {
-                Tab::Vms => listing.show_vms(&self.vms),
+                Tab::Vms => listing.show_vms(&self.vms, &self.usage),
                 Tab::Nodes => listing.show_nodes(self.cluster.as_ref()),
                 Tab::Transfers => match &self.transfers {
                     Some(Ok(views)) => listing.show_transfers(views),
@@ -250,6 +252,7 @@ impl Dashboard {
                 self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
             }
             Update::Events(Err(why)) => self.events_problem = Some(safe(&why)),
+            Update::Usage(usage) => self.usage = text::by_vm(usage),
             Update::Transfers(transfers) => self.transfers = Some(transfers),
             Update::History(graphed, history) => self.history = Some((graphed, history.map_err(|why| safe(&why)))),
         }

@@ -31,8 +31,19 @@ pub(in crate::cli) enum Verb {
   blixard vm create web --image debian --ssh-key ~/.ssh/id_ed25519.pub --user-data cloud.yaml
   blixard vm create web --image debian --config-file /etc/app.conf=doc:config/app.conf
   blixard vm create web --image debian --count 3
-  blixard vm create desktop --cdrom installer.iso --disk 20G --memory 4G")]
+  blixard vm create desktop --cdrom installer.iso --disk 20G --memory 4G
+  blixard vm create office --os windows --cdrom windows-11.iso")]
     Create(Box<create::Create>),
+    /// Create a VM with the disks and hardware of one from VMware, VirtualBox, Proxmox VE or libvirt.
+    #[command(after_help = "Examples:
+  blixard vm import appliance.ova --dry-run
+  blixard vm import mail/mail.vmx --net office --start
+  blixard vm import web.xml --disks /var/lib/libvirt/images
+  blixard vm import /etc/pve/qemu-server/100.conf --disks /var/lib/vz/images/100")]
+    Import(Box<super::import::Import>),
+    /// Change the CD in a drive, also while the guest runs.
+    #[command(subcommand)]
+    Cd(super::cd::Verb),
     /// Open a shell in the guest, as root unless you name a user. This needs no published port.
     #[command(after_help = "Examples:
   blixard vm ssh web

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use blixard_core::{CardDefinition, LanAddress, MacAddress, Network, VmDefinition};
+use blixard_core::{CardDefinition, CardModel, LanAddress, MacAddress, Network, VmDefinition};
 use clap::Args;
 
 use crate::failure::Failure;
@@ -19,9 +19,12 @@ pub(super) struct Cards {
     /// Set the default gateway for --ip. Without one, the guest reaches the outside through its host.
     #[arg(long, value_name = "ADDRESS")]
     gateway: Option<Ipv4Addr>,
-    /// Set the hardware address of the card in the first LAN. Default: a random one.
+    /// Set the hardware address of the card in the first LAN, or of the only card. Default: a random one.
     #[arg(long, value_name = "MAC")]
     mac: Option<MacAddress>,
+    /// Set the model of the network cards: virtio, or e1000e for a guest without that driver. Default: virtio.
+    #[arg(long, value_name = "MODEL")]
+    net_model: Option<CardModel>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -50,21 +53,27 @@ impl Cards {
                 cards[main].network = Some(network.clone());
             } else if cards.iter().all(|card| card.network.as_ref() != Some(network)) {
                 let mut card = CardDefinition::default();
-                card.network = Some(network.clone());
+                (card.network, card.model) = (Some(network.clone()), cards[main].model);
                 // An installer configures the first card. A guest that has booted names its cards by their order.
                 cards.insert(if is_new { main } else { cards.len() }, card);
             }
         }
 
-        if self.ip.is_none() && self.gateway.is_none() && self.mac.is_none() {
-            return Ok(());
+        cards.iter_mut().for_each(|card| card.model = self.net_model.unwrap_or(card.model));
+        if self.ip.is_none() && self.gateway.is_none() {
+            if let [only] = &mut cards[..] {
+                only.mac = self.mac.or(only.mac);
+            }
+            if self.mac.is_none() || cards.len() == 1 {
+                return Ok(());
+            }
         }
         let named = self.networks.iter().find(|network| matches!(network, Network::Lan(_)));
         let is_first = |card: &&mut CardDefinition| {
             card.lan().is_some() && named.is_none_or(|it| card.network.as_ref() == Some(it))
         };
         let card = cards.iter_mut().find(is_first).ok_or_else(|| {
-            Failure::usage("--ip, --gateway and --mac need a card in a LAN")
+            Failure::usage("--ip and --gateway need a card in a LAN")
                 .next_step("add --net with a name of `blixard net list`")
         })?;
         match self.ip {

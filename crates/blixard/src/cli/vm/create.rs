@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_api::{Client, ImageView, PutDefinition, VmView};
 use blixard_core::{
-    DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition, VmName,
+    CdDrive, DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition, VmName,
 };
 use blixard_hypervisor::VCPUS_MAX;
-use clap::Args;
+use clap::{ArgGroup, Args, ValueEnum};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::StreamReader;
 
@@ -24,6 +24,10 @@ use crate::failure::Failure;
 const MEMORY_MIB: u64 = 512;
 /// Memory of a VM that boots a CD. Installers and live systems unpack themselves into it.
 const CD_MEMORY_MIB: u64 = 2048;
+/// Least processors, memory and disk that Windows 11 installs on.
+const WINDOWS_VCPUS: u32 = 2;
+const WINDOWS_MEMORY_MIB: u64 = 4096;
+const WINDOWS_DISK_MIB: u64 = 64 << 10;
 /// Size below which a hybrid CD is a tool such as a memory test, and no installer.
 const INSTALLER_BYTES_MIN: u64 = 32 << 20;
 const CD_SIGNATURE: &[u8] = b"CD001";
@@ -42,7 +46,7 @@ pub(in crate::cli) struct Create {
     image: Option<ImageName>,
     /// Boot this image or ISO file as a CD, to install on an empty disk of the size of --disk. `blixard vm screen` shows
     /// the installer.
-    #[arg(long, value_name = "NAME|FILE", conflicts_with_all = ["image", "lazy"], requires = "disk")]
+    #[arg(long, value_name = "NAME|FILE", conflicts_with_all = ["image", "lazy"], requires = "sized")]
     cdrom: Option<String>,
     /// Create this many vms, named NAME-1, NAME-2 and so on.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -58,12 +62,23 @@ pub(in crate::cli) struct Create {
     pub(super) output: Output,
 }
 
+/// Operating system whose needs a new VM meets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum System {
+    /// UEFI with Secure Boot, a TPM, SATA, e1000e, local time, 2 processors, 4G of memory, and for --cdrom a disk of 64G.
+    Windows,
+}
+
 /// Settings of a new vm.
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("sized").args(["disk", "os"]).multiple(true)))]
 pub(super) struct Settings {
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPUS_MAX)))]
-    #[arg(help = format!("Set the number of virtual processors: 1 to {VCPUS_MAX}"))]
-    vcpus: u32,
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPUS_MAX)))]
+    #[arg(help = format!("Set the number of virtual processors: 1 to {VCPUS_MAX}. Default: 1"))]
+    vcpus: Option<u32>,
+    /// Choose the hardware that this operating system needs. Other flags override single properties.
+    #[arg(long, value_name = "SYSTEM", value_enum)]
+    os: Option<System>,
     /// Set the memory size, as in 256M or 4G. Default: the size that `blixard image search` lists for the image, else
     /// 512M; at least 2G for a CD.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
@@ -113,12 +128,12 @@ impl Create {
     pub(super) async fn prepare(&self, client: &Client, vms: &mut [PutDefinition]) -> anyhow::Result<()> {
         let name = &vms[0].definition.image;
         if let Some(file) = self.cd_file() {
-            image::import_file(client, name, file).await?;
+            image::import_file(client, name, file, image::Purpose::Boot).await?;
         }
 
         let is_unsized = self.settings.memory.is_none() || self.settings.disk.is_none();
         let entry = if is_unsized { library::find_imported(name).await } else { None };
-        self.settings.size(client, vms, entry.as_ref()).await
+        self.settings.complete(client, vms, entry.as_ref()).await
     }
 
     /// Builds the requests for each vm.
@@ -131,9 +146,10 @@ impl Create {
                 Failure::usage(failure).next_step("`blixard image import` downloads an ISO from a URL")
             })?,
         };
-        let mut vm = self.settings.vm(self.name.clone(), image)?;
+        let mut definition = default_definition(self.name.clone(), image);
+        definition.cdrom = self.cdrom.is_some();
+        let mut vm = self.settings.vm(definition)?;
         vm.start = !self.no_start;
-        vm.definition.cdrom = self.cdrom.is_some();
         let Some(count) = self.count else { return Ok(vec![vm]) };
         let numbered = |number| {
             let mut vm = vm.clone();
@@ -144,14 +160,29 @@ impl Create {
     }
 }
 
+/// Returns the definition of a new VM for which no flag is given.
+pub(super) fn default_definition(name: VmName, image: ImageName) -> VmDefinition {
+    let mut definition = VmDefinition::new(name, image);
+    (definition.vcpus, definition.memory) = (1, Mebibytes(MEMORY_MIB));
+    definition
+}
+
 impl Settings {
-    /// Builds the request from the flags and the files that they name.
+    /// Builds the request: changes a definition by the flags and the files that they name.
     ///
     /// # Errors
     /// Fails when a file cannot be read, or its content is invalid for its flag.
-    pub(super) fn vm(&self, name: VmName, image: ImageName) -> anyhow::Result<PutDefinition> {
-        let mut definition = VmDefinition::new(name, image);
-        (definition.vcpus, definition.memory) = (self.vcpus, Mebibytes(self.memory.unwrap_or(MEMORY_MIB)));
+    pub(super) fn vm(&self, mut definition: VmDefinition) -> anyhow::Result<PutDefinition> {
+        if self.os == Some(System::Windows) {
+            definition.equip_for_windows();
+            definition.vcpus = definition.vcpus.max(WINDOWS_VCPUS);
+            definition.memory = Mebibytes(definition.memory.0.max(WINDOWS_MEMORY_MIB));
+            if definition.cdrom {
+                definition.set_disk_size(Mebibytes(WINDOWS_DISK_MIB));
+            }
+        }
+        definition.vcpus = self.vcpus.unwrap_or(definition.vcpus);
+        definition.memory = self.memory.map_or(definition.memory, Mebibytes);
         if let Some(mib) = self.disk {
             definition.set_disk_size(Mebibytes(mib));
         }
@@ -168,8 +199,28 @@ impl Settings {
         Ok(request)
     }
 
+    /// Completes the requests for VMs of one image by what that image needs.
+    pub(super) async fn complete(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+        entry: Option<&image::Entry>,
+    ) -> anyhow::Result<()> {
+        // The drives of --cd come after that of an installer.
+        if let Some(first) = vms.first().map(|vm| &vm.definition).filter(|it| !it.hardware.cds.is_empty())
+            && (first.cdrom || client.image(&first.image).await?.boot_mode.cdrom)
+        {
+            let installer = CdDrive::new(Some(first.image.clone()));
+            for drives in vms.iter_mut().map(|vm| &mut vm.definition.hardware.cds).filter(|it| !it.contains(&installer))
+            {
+                drives.insert(0, installer.clone());
+            }
+        }
+        if self.os.is_some() { Ok(()) } else { self.size(client, vms, entry).await }
+    }
+
     /// Gives VMs of one image the memory and disk that its system needs, unless flags have set them.
-    pub(super) async fn size(
+    async fn size(
         &self,
         client: &Client,
         vms: &mut [PutDefinition],

@@ -2,11 +2,14 @@
 
 mod arguments;
 mod cards;
+mod cd;
 pub(super) mod console;
 mod copy;
 mod create;
 mod explain;
 mod forward;
+mod hardware;
+mod import;
 mod log_reader;
 mod logs;
 pub(super) mod migrate;
@@ -49,6 +52,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
+        Verb::Import(arguments) => arguments.run(&node).await,
+        Verb::Cd(verb) => node.ask(async |client| cd::run(client, verb).await).await,
         Verb::Ssh(arguments) => ssh::run(&node, arguments.into()).await,
         Verb::Exec(arguments) => ssh::run(&node, arguments.into()).await,
         Verb::Cp(arguments) => copy::run(&node, arguments).await,
@@ -127,7 +132,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::List { stale, labels, output } => {
             let names = |vms: &Vec<VmView>| vms.iter().map(|vm| vm.name.clone()).collect();
             node.ask(async |client| {
-                output.show(&client.vms_with_labels(stale, &labels.filters).await?, |vms| text::list(vms), names)
+                // The list does not depend on nodes that are away or older.
+                let usage = async { if stale || !output.is_table() { None } else { client.usage().await.ok() } };
+                let (vms, usage) = tokio::join!(client.vms_with_labels(stale, &labels.filters), usage);
+                output.show(&vms?, |vms| text::table(vms, &text::by_vm(usage.unwrap_or_default())).render(), names)
             })
             .await
         }

@@ -14,6 +14,7 @@ use clap::{Args, ValueEnum};
 use super::super::output;
 use super::super::values::{self, Label};
 use super::cards::Cards;
+use super::hardware::HardwareFlags;
 use super::{ssh_keys, user_data};
 use crate::failure::Failure;
 
@@ -98,6 +99,11 @@ pub(super) struct Properties {
     /// Do not prepare the guest for `blixard vm ssh`: add no login for root, and install no guest agent.
     #[arg(long)]
     no_login: bool,
+    /// With --cloud-init=off, give the guest no seed disk, so that cloud-init leaves it as it is. It implies --no-login.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    cloud_init: Option<bool>,
+
     /// Refuse to delete the VM, until --protect=off.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
@@ -152,6 +158,8 @@ pub(super) struct Properties {
     /// Let the guest reach these destinations outside the private network: all, internet or none. Default: all.
     #[arg(long, value_name = "WHERE")]
     outbound: Option<Outbound>,
+    #[command(flatten)]
+    hardware: HardwareFlags,
 }
 
 /// Flags, with the content of the files that they name.
@@ -209,6 +217,9 @@ impl Edits<'_> {
         };
 
         let first_boot = &mut definition.first_boot;
+        if let Some(enabled) = flags.cloud_init.filter(|enabled| *enabled != first_boot.enabled) {
+            (first_boot.enabled, first_boot.login) = (enabled, enabled);
+        }
         first_boot.login &= !flags.no_login;
         first_boot.user_data = files.user_data.clone().or(first_boot.user_data.take());
         if !files.ssh_keys.is_empty() {
@@ -231,6 +242,7 @@ impl Edits<'_> {
             }
         }
 
+        flags.hardware.edit(definition);
         flags.cards.edit(definition, is_new)?;
         let card = definition.card_mut();
         card.outbound = flags.outbound.unwrap_or(card.outbound);

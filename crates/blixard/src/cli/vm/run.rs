@@ -75,10 +75,11 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
         let stem = stem.trim_matches('-');
         if number == 1 { stem.parse() } else { format!("{stem}-{number}").parse() }.map_err(Failure::usage)
     };
-    let mut vm = run.settings.vm(run.name.clone().map_or_else(|| numbered(1), Ok)?, run.image.clone())?;
+    let name = run.name.clone().map_or_else(|| numbered(1), Ok)?;
+    let mut vm = run.settings.vm(super::create::default_definition(name, run.image.clone()))?;
     let start = async |client: &Client| {
         let entry = provide_image(client, &run.image).await?;
-        run.settings.size(client, std::slice::from_mut(&mut vm), entry.as_ref()).await?;
+        run.settings.complete(client, std::slice::from_mut(&mut vm), entry.as_ref()).await?;
 
         let mut number = 1;
         let view = loop {

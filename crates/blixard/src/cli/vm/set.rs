@@ -3,7 +3,7 @@
 use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
-use blixard_core::{Allow, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase};
+use blixard_core::{Allow, Applies, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -26,6 +26,11 @@ enum Unset {
     ConfigFile,
     NoLogin,
     Backup,
+    Cd,
+    Uuid,
+    Mac,
+    DiskBandwidth,
+    DiskIops,
 }
 
 /// Arguments of `blixard vm set`.
@@ -172,9 +177,11 @@ impl Set {
         let has_ports = !change.publish.is_empty() || !change.unpublish.is_empty();
         let devices = named(&[("ports", has_ports), ("disk size", change.disk_mib.is_some())]);
         let size = named(&[("processors", change.vcpus.is_some()), ("memory", change.memory_mib.is_some())]);
-        // The command ends only when the router has the new rules.
-        let has_card = differences.iter().any(|difference| difference.property.starts_with("network_cards"));
-        let is_live = vm.phase == VmPhase::Running.word() && (has_card || !devices.is_empty() || !size.is_empty());
+        // The command ends only when the router has the new rules, and the guest its CDs and limits.
+        let has_device = differences.iter().any(|Difference { property, applies, .. }| {
+            property.starts_with("network_cards") || property.starts_with("hardware") && *applies == Applies::Now
+        });
+        let is_live = vm.phase == VmPhase::Running.word() && (has_device || !devices.is_empty() || !size.is_empty());
         let adjusted = if is_live { Some(client.adjust_vm(&vm.name).await) } else { None };
         let (has_devices, has_size, not_live) = match adjusted {
             Some(Ok(AdjustedView { not_resized })) => {
@@ -206,7 +213,34 @@ impl Unset {
             Self::ConfigFile => definition.first_boot.files.clear(),
             Self::NoLogin => definition.first_boot.login = true,
             Self::Backup => definition.backup = None,
+            Self::Cd => definition.hardware.cds.clear(),
+            Self::Uuid => definition.hardware.uuid = None,
+            Self::Mac => definition.network_cards.iter_mut().for_each(|card| card.mac = None),
+            Self::DiskBandwidth => definition.hardware.disk_bandwidth = None,
+            Self::DiskIops => definition.hardware.disk_iops = None,
         }
+    }
+}
+
+/// Changes the definition of a VM, without overwriting a change of another client. Returns the differences.
+pub(in crate::cli) async fn edit(
+    client: &Client,
+    vm: &VmName,
+    change: impl Fn(&mut VmDefinition) -> anyhow::Result<()>,
+) -> anyhow::Result<Vec<Difference>> {
+    let (mut read, mut tries) = (client.definition(vm).await?, 1);
+    loop {
+        let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
+        change(&mut request.definition)?;
+        let error = match client.put_definition(vm, &request).await {
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict && tries < TRIES_MAX => fault,
+            written => return Ok(written?.differences),
+        };
+        let again = client.definition(vm).await?;
+        if again.id != read.id || again.revision == read.revision {
+            return Err(ClientError::Fault(error).into());
+        }
+        (read, tries) = (again, tries + 1);
     }
 }
 

@@ -1,7 +1,9 @@
 //! Text output for vms: lines and tables.
 
-use blixard_api::{ConfinementView, ReplicaView, TransferView, VmView, VolumeView};
-use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition};
+use std::collections::HashMap;
+
+use blixard_api::{ConfinementView, ReplicaView, TransferView, UsageView, VmView, VolumeView};
+use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition, VmId};
 
 use super::super::output::{self, Table};
 use super::super::replicas;
@@ -108,7 +110,8 @@ pub(super) fn gap_note(view: &VmView) -> String {
 pub(super) fn status(view: &VmView, definition: Option<&VmDefinition>, replica_status: &[ReplicaView]) -> String {
     let mut table = details(view);
     if let Some(definition) = definition {
-        let default = VmDefinition::new(definition.name.clone(), definition.image.clone());
+        let mut default = VmDefinition::new(definition.name.clone(), definition.image.clone());
+        default.hardware.balloon = definition.hardware.balloon.map(|_| true);
         for chosen in default.differences(definition).iter().filter(|it| !IN_DETAILS.contains(&it.property.as_str())) {
             table.row([&chosen.property, &chosen.to]);
         }
@@ -268,18 +271,22 @@ fn disk_text(view: &VmView) -> String {
     if view.disk_mib == 0 { "none".to_owned() } else { output::mebibytes(view.disk_mib) }
 }
 
-/// Formats the vms as a table.
-pub(super) fn list(vms: &[VmView]) -> String {
-    table(vms).render()
+/// Resources that VMs use now.
+pub(in crate::cli) type Usage = HashMap<VmId, UsageView>;
+
+pub(in crate::cli) fn by_vm(usage: Vec<UsageView>) -> Usage {
+    usage.into_iter().map(|view| (view.vm, view)).collect()
 }
 
 /// Returns a table with one row for each vm.
-pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
+pub(in crate::cli) fn table(vms: &[VmView], usage: &Usage) -> Table {
     let mut table = Table::new(&[
-        "NAME", "STATE", "NODE", "HA", "IMAGE", "VCPUS", "MEMORY", "DISK", "PORTS", "AGE", "ADDRESS", "REASON",
+        "NAME", "STATE", "NODE", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK", "DISK-USE", "PORTS",
+        "AGE", "ADDRESS", "REASON",
     ]);
-    table.may_drop(&["DISK", "VCPUS", "AGE", "IMAGE", "MEMORY", "PORTS"]);
+    table.may_drop(&["DISK-USE", "DISK", "VCPUS", "AGE", "IMAGE", "CPU-USE", "MEM-USE", "MEMORY", "PORTS"]);
     for vm in vms {
+        let used = usage.get(&vm.id);
         table.row([
             &vm.name,
             &state(vm),
@@ -287,8 +294,13 @@ pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
             &vm.options.protection.as_ref().map_or("", |it| if it.is_protected { "protected" } else { "at risk" }),
             &vm.image,
             &vm.vcpus,
+            &used
+                .and_then(|it| it.cpu_permille)
+                .map_or_else(String::new, |permille| format!("{}%", (permille + 5) / 10)),
             &output::mebibytes(vm.memory_mib),
+            &used.and_then(|it| it.memory_bytes).map_or_else(String::new, output::bytes),
             &disk_text(vm),
+            &used.map_or_else(String::new, |it| output::bytes(it.disk_bytes)),
             &published(vm),
             &output::age(vm.created_at),
             &vm.guest.as_ref().and_then(|guest| guest.addresses.first()).map_or_else(String::new, ToString::to_string),
@@ -297,6 +309,11 @@ pub(in crate::cli) fn table(vms: &[VmView]) -> Table {
     }
     if vms.iter().all(|vm| vm.options.protection.is_none()) {
         table.remove("HA");
+    }
+    if usage.is_empty() {
+        for column in ["CPU-USE", "MEM-USE", "DISK-USE"] {
+            table.remove(column);
+        }
     }
     table
 }
@@ -405,7 +422,7 @@ pub(in crate::cli) mod tests {
     fn reasons_are_shown_without_control_characters() {
         let failed = VmView { reason: Some("qemu: \x1b[31mno\n".to_owned()), retrying: true, ..view("failed") };
         assert!(progress(&failed, None).ends_with("(will be retried)"));
-        for text in [status(&failed, None, &[]), list(&[failed])] {
+        for text in [status(&failed, None, &[]), table(&[failed], &Usage::new()).render()] {
             assert!(text.contains("qemu: \\u{1b}[31mno") && !text.contains('\x1b'), "{text}");
         }
     }

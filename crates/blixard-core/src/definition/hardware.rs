@@ -1,0 +1,212 @@
+//! Virtual hardware of a VM, apart from its size and its network cards.
+
+use std::fmt;
+use std::str::FromStr;
+
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::text::{self, Text, shortened, traits_from_text};
+use super::{Mebibytes, VmDefinition, is_default};
+use crate::{Firmware, ImageName, limits};
+
+/// Virtual hardware of a VM. The default suits a Linux guest.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Hardware {
+    /// Bus of the disk and the volumes: `virtio`, `scsi`, `sata` or `nvme`. The last two need no virtio driver.
+    #[serde(skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "String", regex(pattern = "^(virtio|scsi|sata|nvme)$"))]
+    pub disk_bus: DiskBus,
+    /// CD drives. Without any, a VM that boots its image as a CD has one drive with that image.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(length(max = limits::CDS_MAX))]
+    pub cds: Vec<CdDrive>,
+    /// Device that the firmware tries first: `disk` or `cd`. It tries the other one next.
+    #[serde(skip_serializing_if = "is_default", with = "text::one")]
+    #[schemars(with = "String", regex(pattern = "^(disk|cd)$"))]
+    pub boot: BootDevice,
+    /// UUID in the guest's SMBIOS tables. Without a value, one that stays as long as the VM.
+    #[serde(skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"))]
+    pub uuid: Option<SystemUuid>,
+    /// True for a TPM 2.0.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tpm: bool,
+    /// Turns Secure Boot on or off; both need UEFI. Without a value, a new VM has it off, and an existing VM keeps it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub secure_boot: Option<bool>,
+    /// True for a hardware clock in the host's local time, in place of UTC.
+    #[serde(skip_serializing_if = "is_default")]
+    pub local_time: bool,
+    /// True for the Hyper-V enlightenments, which make Windows faster under KVM.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hyperv: bool,
+    /// True for a balloon, through which the guest returns free memory. Without a value, a new VM gets one, and an
+    /// existing VM keeps what it has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub balloon: Option<bool>,
+    /// True to take the memory from the host's huge pages of 2 MiB. The guest then has no balloon.
+    #[serde(skip_serializing_if = "is_default")]
+    pub huge_pages: bool,
+    /// Most data that the guest reads and writes in a second, on all its disks together.
+    #[serde(skip_serializing_if = "is_default")]
+    pub disk_bandwidth: Option<Mebibytes>,
+    /// Most reads and writes of the guest in a second, on all its disks together.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(range(min = 1))]
+    pub disk_iops: Option<u32>,
+}
+
+/// CD drive of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct CdDrive {
+    /// Image in the drive. Without a value, the drive is empty.
+    #[serde(skip_serializing_if = "is_default")]
+    pub image: Option<ImageName>,
+}
+
+/// Bus through which a guest reaches its disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DiskBus {
+    /// virtio-blk for the VM's own disk, and virtio-scsi for its volumes.
+    #[default]
+    Virtio,
+    /// virtio-scsi.
+    Scsi,
+    /// AHCI.
+    Sata,
+    /// One NVMe controller for each disk.
+    Nvme,
+}
+
+/// Model of a network card.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum CardModel {
+    /// virtio-net.
+    #[default]
+    Virtio,
+    /// Intel's 82574L.
+    E1000e,
+}
+
+/// Kind of a device that firmware boots from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum BootDevice {
+    /// The VM's own disk.
+    #[default]
+    Disk,
+    /// The CD drives, in their order.
+    Cd,
+}
+
+/// UUID of a machine, with its bytes in the order of its text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SystemUuid(pub [u8; 16]);
+
+impl CdDrive {
+    /// Describes a drive.
+    pub fn new(image: Option<ImageName>) -> Self {
+        Self { image }
+    }
+}
+
+impl DiskBus {
+    /// Returns true if a guest needs a virtio driver for it. Only such a guest can get and lose volumes while it runs.
+    pub fn is_virtio(self) -> bool {
+        matches!(self, Self::Virtio | Self::Scsi)
+    }
+}
+
+impl Hardware {
+    /// Returns the names of the images in the CD drives.
+    pub fn cd_images(&self) -> impl Iterator<Item = &ImageName> {
+        self.cds.iter().filter_map(|drive| drive.image.as_ref())
+    }
+}
+
+impl VmDefinition {
+    /// Sets what Windows 11 requires, with devices for which its installer has drivers.
+    pub fn equip_for_windows(&mut self) {
+        let hardware = &mut self.hardware;
+        (hardware.disk_bus, hardware.tpm, hardware.secure_boot) = (DiskBus::Sata, true, Some(true));
+        (hardware.local_time, hardware.hyperv, hardware.balloon) = (true, true, Some(false));
+        (self.firmware, self.screen) = (Some(Firmware::Uefi), true);
+        (self.first_boot.enabled, self.first_boot.login) = (false, false);
+        self.network_cards.iter_mut().for_each(|card| card.model = CardModel::E1000e);
+    }
+
+    /// Returns true if the VM has hardware that only the standard PC can have.
+    pub(crate) fn needs_pc(&self) -> bool {
+        let Hardware { disk_bus, cds, tpm, huge_pages, .. } = &self.hardware;
+        let has_pci_card = self.network_cards.iter().any(|card| card.model != CardModel::Virtio);
+        self.screen || !disk_bus.is_virtio() || !cds.is_empty() || *tpm || *huge_pages || has_pci_card
+    }
+}
+
+impl Text for DiskBus {
+    const EXPECTED: &str = "virtio, scsi, sata or nvme";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text::one_of([Self::Virtio, Self::Scsi, Self::Sata, Self::Nvme], text)
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Virtio => "virtio",
+            Self::Scsi => "scsi",
+            Self::Sata => "sata",
+            Self::Nvme => "nvme",
+        }
+        .to_owned()
+    }
+}
+
+impl Text for CardModel {
+    const EXPECTED: &str = "virtio or e1000e";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text::one_of([Self::Virtio, Self::E1000e], text)
+    }
+
+    fn text(&self) -> String {
+        if *self == Self::Virtio { "virtio" } else { "e1000e" }.to_owned()
+    }
+}
+
+impl Text for BootDevice {
+    const EXPECTED: &str = "disk or cd";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text::one_of([Self::Disk, Self::Cd], text)
+    }
+
+    fn text(&self) -> String {
+        if *self == Self::Disk { "disk" } else { "cd" }.to_owned()
+    }
+}
+
+impl Text for SystemUuid {
+    const EXPECTED: &str = "a UUID such as 8f4e1c52-7a3b-4d09-9c61-2b5e0d7a4f13";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let digits = text.trim_matches(['{', '}']).replace(['-', ' '], "");
+        let bytes = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+        bytes.map(Self).ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+    }
+
+    fn text(&self) -> String {
+        [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| HEXLOWER.encode(&self.0[group])).join("-")
+    }
+}
+
+traits_from_text!(DiskBus, CardModel, BootDevice, SystemUuid);

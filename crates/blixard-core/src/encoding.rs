@@ -1,0 +1,43 @@
+//! Decodes text files in the encodings in which editors save them.
+
+/// Decodes UTF-8, UTF-16 or else Latin-1, without the byte order mark. Returns `None` for binary data.
+pub fn decode_text(bytes: &[u8]) -> Option<String> {
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        let (pairs, []) = bytes.as_chunks() else { return None };
+        char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok()
+    };
+    let text = match bytes {
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(u16::from_be_bytes)?,
+        _ => match str::from_utf8(bytes) {
+            Ok(text) => text.to_owned(),
+            // Latin-1 has no letters in this range, so the file has another encoding.
+            Err(_) if bytes.iter().any(|byte| (0x80..0xa0).contains(byte)) => return None,
+            Err(_) => bytes.iter().copied().map(char::from).collect(),
+        },
+    };
+    (!text.contains('\0')).then(|| text.trim_start_matches('\u{feff}').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usual_encodings_give_the_same_text() {
+        let encoded: [&[u8]; 6] = [
+            b"j\xc3\xb6",
+            b"\xef\xbb\xbfj\xc3\xb6",
+            b"j\xf6",
+            b"\xff\xfej\0\xf6\0",
+            b"\xfe\xff\0j\0\xf6",
+            b"j\0\xf6\0",
+        ];
+        for bytes in encoded {
+            assert_eq!(decode_text(bytes).as_deref(), Some("jö"), "{bytes:?}");
+        }
+        for bytes in [&b"\x7fELF\0"[..], b"\xff\xfej", b"5 \x80"] {
+            assert_eq!(decode_text(bytes), None, "{bytes:?}");
+        }
+    }
+}

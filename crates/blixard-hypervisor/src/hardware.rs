@@ -1,0 +1,39 @@
+//! Optional hardware of a [`Launch`](crate::Launch).
+
+use blixard_core::{BootDevice, DiskBus};
+
+use crate::spec::BaseDisk;
+
+/// Optional hardware of a guest. The default has none.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct LaunchHardware {
+    /// Bus of the disks and volumes. The seed disk is always a virtio disk.
+    pub disk_bus: DiskBus,
+    /// CD drives, each with its complete image if it has one. They replace the drive of [`cdrom`](crate::Launch::cdrom).
+    pub cds: Vec<Option<BaseDisk>>,
+    /// Device that the firmware tries first.
+    pub boot: BootDevice,
+    /// True for a TPM 2.0, whose state stays from one run to the next.
+    pub tpm: bool,
+    /// Turns Secure Boot on or off in the variables of UEFI firmware. Without a value, they stay as they are.
+    pub secure_boot: Option<bool>,
+    /// True for a hardware clock in the host's local time.
+    pub local_time: bool,
+    /// True for the Hyper-V enlightenments. Only KVM has them.
+    pub hyperv: bool,
+    /// True for a balloon with free page reporting.
+    pub balloon: bool,
+    /// True for memory in huge pages of 2 MiB.
+    pub huge_pages: bool,
+}
+
+/// Limits of all disks of a guest together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct DiskLimits {
+    /// Bytes that are read and written in a second.
+    pub bytes_per_s: Option<u64>,
+    /// Reads and writes in a second.
+    pub operations_per_s: Option<u64>,
+}

@@ -1,0 +1,90 @@
+//! Options for the disks, volumes and CD drives of a machine.
+
+use blixard_core::DiskBus;
+use blixard_core::limits::CDS_MAX;
+
+use super::super::drives::{cd_device, cd_node, disk_node};
+use super::Builder;
+
+/// Ports of a SATA controller. The one of the machine itself has the CD drives.
+const SATA_PORTS: usize = 6;
+
+impl Builder<'_> {
+    /// Adds the thread that serves the virtio disks. A microvm of QEMU before 8.2 can have one only with KVM.
+    pub(super) fn io_thread(&mut self) {
+        if self.has_io_thread() {
+            self.option("object", "iothread,id=io0");
+        }
+    }
+
+    fn has_io_thread(&self) -> bool {
+        let is_possible = !self.machine.is_microvm() || self.machine.accelerator == crate::Accelerator::Kvm;
+        is_possible && self.machine.disk_bus.is_virtio()
+    }
+
+    /// Returns the properties for the thread and the queues of a virtio device, which has its own name for the latter.
+    fn parallel(&self, queues: &str) -> String {
+        let queues = self.machine.disk_queues.map(|count| format!(",{queues}={count}")).unwrap_or_default();
+        format!("{}{queues}", if self.has_io_thread() { ",iothread=io0" } else { "" })
+    }
+
+    pub(super) fn own_disk(&mut self, index: usize, is_boot_disk: bool) {
+        let (name, disk) = (disk_node(index), self.backends.launch.disks.get(index));
+        for node in self.drives.disk(&name, disk.and_then(|disk| disk.base.as_ref()), self.backends.has_open_timeout) {
+            self.blockdev(&node);
+        }
+        let position = if self.machine.boots_cd_first { CDS_MAX + 1 } else { 0 };
+        let boot = if is_boot_disk { format!(",bootindex={position}") } else { String::new() };
+        match self.machine.disk_bus {
+            DiskBus::Virtio => self.virtio("blk", &format!(",drive={name}{boot}{}", self.parallel("num-queues"))),
+            DiskBus::Scsi => self.option("device", format!("scsi-hd,drive={name},scsi-id=0,lun=0{boot}")),
+            // No volume can have this serial number.
+            _ => self.emulated_disk(&name, "DISK0", &boot),
+        }
+    }
+
+    /// Adds a disk on SATA or NVMe, with the controller that it needs.
+    fn emulated_disk(&mut self, node: &str, serial: &str, boot: &str) {
+        let properties = format!("id={node},drive={node},serial={serial:.20}{boot}");
+        if self.machine.disk_bus == DiskBus::Nvme {
+            return self.option("device", format!("nvme,{properties}"));
+        }
+        let (controller, port) = (self.sata_disks / SATA_PORTS, self.sata_disks % SATA_PORTS);
+        if port == 0 {
+            self.option("device", format!("ich9-ahci,id=sata{controller}"));
+        }
+        // Guests discard unused blocks only on a disk that does not rotate.
+        self.option("device", format!("ide-hd,bus=sata{controller}.{port},rotation_rate=1,{properties}"));
+        self.sata_disks += 1;
+    }
+
+    pub(super) fn scsi_controller(&mut self) {
+        self.virtio("scsi", &self.parallel("num_queues"));
+        self.volumes();
+    }
+
+    pub(super) fn volumes(&mut self) {
+        for volume in &self.machine.volumes {
+            let node = self.drives.volume(&volume.node(), &self.backends.volumes.join(&volume.id));
+            self.blockdev(&node);
+            if self.machine.disk_bus.is_virtio() {
+                self.option("device", serde_json::json!(volume.device()).to_string());
+            } else {
+                self.emulated_disk(&volume.node(), &volume.serial, "");
+            }
+        }
+    }
+
+    pub(super) fn cd_drive(&mut self, index: usize) {
+        let image = self.backends.launch.cd_drives().into_iter().nth(index).flatten();
+        self.cd_files.push(image.is_some().then_some(self.drives.files.len() as u32));
+        let mut device = format!("ide-cd,id={},bus=ide.{index},bootindex={}", cd_device(index), index + 1);
+        if let Some(image) = image {
+            let name = cd_node(index, &image.path);
+            let node = self.drives.image(&image).named(&name);
+            self.blockdev(&node);
+            device += &format!(",drive={name}");
+        }
+        self.option("device", device);
+    }
+}

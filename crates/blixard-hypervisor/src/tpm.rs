@@ -1,0 +1,156 @@
+//! TPM of a guest: `swtpm` with the rights of the hypervisor, and a durable copy of its state.
+//!
+//! `swtpm` does not flush its file, and must not reach the other files of the VM. So it works in a folder of its own,
+//! and a thread of the guard copies each new state to [`TPM_FILE`]. Only that file outlives the run.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Read};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use rustix::fs::inotify;
+
+use crate::folder::{TPM_FILE, replace_file};
+use crate::point::CHUNK_BYTES;
+use crate::process::{self, Rights};
+
+/// Descriptor of the hypervisor's connection to `swtpm`. It is above those of files, and below those of the network.
+pub(crate) const TPM_FD: i32 = 198;
+
+/// Folder of `swtpm` in that of the VM, and its state in there.
+const WORK_FOLDER: &str = "tpm";
+const WORK_FILE: &str = "tpm2-00.permall";
+/// Wait before a copy is repeated, as on a full disk.
+const RETRY_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns the path of `swtpm`, if it is installed.
+pub(crate) fn program() -> Option<PathBuf> {
+    crate::disk::search_path("swtpm".as_ref())
+}
+
+/// Running `swtpm`. Dropping it ends the process, and copies its last state.
+pub(crate) struct Tpm {
+    child: Child,
+    state: Arc<Mutex<StateCopy>>,
+}
+
+struct StateCopy {
+    folder: PathBuf,
+    /// User of `swtpm`.
+    user: u32,
+    /// Content of the durable file.
+    saved: Vec<u8>,
+}
+
+impl Tpm {
+    /// Starts `swtpm` for the VM in a folder. Returns the connection for the hypervisor.
+    pub(crate) fn start(program: &Path, folder: &Path, rights: &Rights) -> io::Result<(Self, OwnedFd)> {
+        let (work, account) = (folder.join(WORK_FOLDER), rights.account.as_ref().map(|account| account.id));
+        if work.exists() {
+            fs::remove_dir_all(&work)?;
+        }
+        DirBuilder::new().mode(0o700).create(&work)?;
+        let durable = folder.join(TPM_FILE);
+        let saved = if durable.try_exists()? { fs::read(durable)? } else { Vec::new() };
+        if !saved.is_empty() {
+            fs::write(work.join(WORK_FILE), &saved)?;
+            chown(work.join(WORK_FILE), account, account)?;
+        }
+        chown(&work, account, account)?;
+
+        let changes = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+        // `swtpm` writes another file, and renames it.
+        inotify::add_watch(&changes, &work, inotify::WatchFlags::MOVED_TO)?;
+        let user = work.metadata()?.uid();
+        let state = Arc::new(Mutex::new(StateCopy { folder: folder.to_owned(), user, saved }));
+
+        let ((ours, theirs), opened) = (UnixStream::pair()?, File::open(&work)?);
+        let directory = format!("dir=/proc/self/fd/{},mode=0600", opened.as_raw_fd());
+        let control = format!("type=unixio,clientfd={}", theirs.as_raw_fd());
+        let arguments = ["socket", "--tpm2", "--terminate", "--tpmstate", &directory, "--ctrl", &control];
+        let child = process::spawn_emulator(program, &arguments, vec![opened.into(), theirs.into()], rights)?;
+
+        let tpm = Self { child, state: state.clone() };
+        std::thread::Builder::new().name("tpm".into()).spawn(move || copy_changes(&changes, &state))?;
+        Ok((tpm, ours.into()))
+    }
+}
+
+impl Drop for Tpm {
+    fn drop(&mut self) {
+        // The process has usually ended with the hypervisor. After a failed copy, the last state stays.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = state.save();
+        let _ = fs::remove_dir_all(state.folder.join(WORK_FOLDER));
+    }
+}
+
+fn copy_changes(changes: &OwnedFd, state: &Mutex<StateCopy>) {
+    let mut buffer = [MaybeUninit::uninit(); 1024];
+    while matches!(rustix::io::read(changes, &mut buffer), Ok(_) | Err(rustix::io::Errno::INTR)) {
+        while state.lock().unwrap_or_else(PoisonError::into_inner).save().is_err() {
+            std::thread::sleep(RETRY_WAIT);
+        }
+    }
+}
+
+impl StateCopy {
+    fn save(&mut self) -> io::Result<()> {
+        // A guest may have taken over its `swtpm`, and linked to a file of the host.
+        let path = self.folder.join(WORK_FOLDER).join(WORK_FILE);
+        let file = match OpenOptions::new().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+        let facts = file.metadata()?;
+        if !facts.is_file() || facts.uid() != self.user || !(1..=CHUNK_BYTES).contains(&facts.len()) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+
+        let mut content = Vec::new();
+        file.take(CHUNK_BYTES).read_to_end(&mut content)?;
+        if content != self.saved {
+            replace_file(&self.folder.join(TPM_FILE), &content)?;
+            self.saved = content;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn only_a_small_file_of_the_guest_becomes_the_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let (work, secret) = (dir.path().join(WORK_FOLDER).join(WORK_FILE), dir.path().join("secret"));
+        fs::create_dir(dir.path().join(WORK_FOLDER)).unwrap();
+        let user = dir.path().metadata().unwrap().uid();
+        let mut state = StateCopy { folder: dir.path().into(), user, saved: vec![] };
+        fs::write(&work, "state").unwrap();
+        state.save().unwrap();
+
+        fs::write(&work, vec![1; CHUNK_BYTES as usize + 1]).unwrap();
+        state.save().unwrap_err();
+        fs::write(&secret, "of the host").unwrap();
+        fs::rename(&work, dir.path().join("old")).unwrap();
+        std::os::unix::fs::symlink(&secret, &work).unwrap();
+        state.save().unwrap_err();
+        fs::rename(&secret, &work).unwrap();
+        state.user += 1;
+        state.save().unwrap_err();
+        assert_eq!(fs::read(dir.path().join(TPM_FILE)).unwrap(), b"state");
+    }
+}
