@@ -380,7 +380,7 @@ pub(crate) fn requests() -> Examples {
         (
             "image_kernel",
             with_body(
-                "POST /v1/images",
+                "POST /v1/images?data=false",
                 json!({ "name": "tiny", "source": { "kind": "kernel", "kernel": hash, "initrd": hash, "root": null, "cmdline": "quiet" } }),
             ),
         ),

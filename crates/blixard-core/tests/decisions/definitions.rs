@@ -76,6 +76,28 @@ fn each_change_says_when_it_applies_and_keeps_the_placement() {
 }
 
 #[test]
+fn hardware_that_cannot_work_is_rejected_and_unset_values_stay() {
+    let mut state = running();
+    for (fields, cause) in [
+        (json!({ "firmware": "bios", "hardware": { "secure_boot": true } }), "needs UEFI"),
+        (json!({ "hardware": { "cds": [{ "image": "none" }] } }), "no image named none"),
+        (json!({ "hardware": { "cds": [{}, {}, {}, {}, {}] } }), "CD drives"),
+        (json!({ "hardware": { "disk_iops": 0 } }), "at least 1"),
+        (json!({ "hardware": { "disk_bus": "nvme" }, "on_host_shutdown": "suspend" }), "NVMe"),
+        (json!({ "first_boot": { "enabled": false } }), "without cloud-init"),
+    ] {
+        let rejection = redefine(&mut state, fields).unwrap_err().to_string();
+        assert!(rejection.contains(cause), "{rejection}");
+    }
+
+    let changes = redefine(&mut state, json!({ "hardware": { "cds": [{}], "balloon": false, "disk_iops": 9 } }));
+    let expected = [("cds", Applies::NextStart), ("balloon", Applies::NextStart), ("disk_iops", Applies::Now)];
+    assert_eq!(changes.unwrap(), expected.map(|(name, applies)| (format!("hardware.{name}"), applies)));
+    let changes = redefine(&mut state, json!({ "hardware": { "cds": [{ "image": "image-0" }], "disk_iops": 9 } }));
+    assert_eq!(changes.unwrap(), [("hardware.cds".to_owned(), Applies::Now)]);
+}
+
+#[test]
 fn the_same_meaning_in_other_words_changes_nothing() {
     let mut state = running();
     let (before, events) = (state.definitions.clone(), state.history.count);
