@@ -80,7 +80,9 @@ same "$(on_mail 'echo 3 >/proc/sys/vm/drop_caches && cat /srv/inbox /proc/sys/ke
 blixard vm delete mail
 
 step "the domain that virt-install describes is imported, and boots with Secure Boot and a TPM"
-mkdir images
+# virt-install needs a list of devices that Debian keeps in /var/lib, which is empty here.
+mkdir images /var/lib/usbutils
+touch /var/lib/usbutils/usb.ids
 cp "$IMAGE" images/secure.qcow2
 virt-install --connect test:///default --print-xml --name secure --osinfo linux2020 --memory 768 --import \
     --uuid 8f4e1c52-7a3b-4d09-9c61-2b5e0d7a4f13 --disk images/secure.qcow2,bus=virtio --tpm emulator,version=2.0 \
