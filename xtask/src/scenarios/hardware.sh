@@ -102,6 +102,7 @@ has_secret() {
 has_secret
 
 step "it reports Secure Boot and reads its secret after a restore on another node, and after a live move"
+mkdir backups
 blixard backup target add local "$PWD/backups" --no-encryption
 blixard backup create secure
 blixard vm delete secure
