@@ -691,7 +691,7 @@ pub(crate) fn foreign_vms() -> Vec<(String, Vec<u8>)> {
             [$(($file, include_bytes!(concat!("../../crates/blixard-hypervisor/testdata/foreign/", $file)).to_vec())),*]
         };
     }
-    named(example!("vmware.ovf", "virtualbox.ovf", "libvirt.xml", "proxmox.conf", "vmware.vmx"))
+    named(example!("virtualbox.ovf", "libvirt.xml", "proxmox.conf", "vmware.vmx"))
 }
 
 pub(crate) fn guest_agents() -> Vec<(String, Vec<u8>)> {

@@ -101,6 +101,12 @@ const STAGES: &[&[Step]] = &[
             depth: Depth::Usual,
         },
         Step {
+            name: "pages",
+            run: |_, _| crate::pages::run(),
+            advice: "run `cargo xtask pages`; it shows each finding",
+            depth: Depth::Usual,
+        },
+        Step {
             name: "simulator",
             run: |depth, _| {
                 // On Linux this affects only the thread of this step, and the programs that it starts.

@@ -21,6 +21,7 @@ pub mod guest;
 mod interrupt;
 pub mod lint;
 mod package_cache;
+pub mod pages;
 pub mod process;
 pub mod scenarios;
 pub mod schema;

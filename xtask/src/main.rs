@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    bench, ci, demo, dist, fuzz, grafana, guest, lint, scenarios, schema, service, setup, sim, tidy, upgrade,
+    bench, ci, demo, dist, fuzz, grafana, guest, lint, pages, scenarios, schema, service, setup, sim, tidy, upgrade,
     workspace_root,
 };
 
@@ -95,6 +95,8 @@ enum Task {
     Replicas,
     /// Test imported VMs, CDs, Secure Boot and the TPM with Debian guests. Needs root.
     Hardware,
+    /// Check the JavaScript of the web dashboard with ESLint and tsc.
+    Pages,
     /// Run the commands of docs/tutorial.md on three hosts and a laptop, made of namespaces. Needs root and Debian.
     Tutorial {
         /// Package this build of blixard. Without it, a development build is made.
@@ -143,6 +145,7 @@ fn main() -> ExitCode {
         Task::Networks => scenarios::networks(),
         Task::Ansible => scenarios::ansible(),
         Task::Backups => scenarios::backups(),
+        Task::Pages => pages::run(),
         Task::Hardware => scenarios::hardware(),
         Task::Replicas => scenarios::replicas(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),

@@ -96,6 +96,8 @@ pub enum Tool {
     VirtInstall,
     /// `fio`: measures the disk of a guest.
     Fio,
+    /// `npm`, with `node`: runs the checks of the dashboard's pages.
+    Npm,
 }
 
 /// Tools for the task `guest`.
@@ -124,6 +126,7 @@ pub const TESTS: &[Tool] = &[
     Tool::Prometheus,
     Tool::Ovmf,
     Tool::Swtpm,
+    Tool::Npm,
     Tool::Chromium,
     Tool::Chromedriver,
 ];
@@ -202,6 +205,7 @@ impl Tool {
             Self::Swtpm => "swtpm",
             Self::VirtInstall => "virt-install",
             Self::Fio => "fio",
+            Self::Npm => "npm",
         }
     }
 
@@ -240,6 +244,7 @@ impl Tool {
             (Self::VirtInstall, Debian | Ubuntu) => "virtinst",
             (Self::VirtInstall, _) => "virt-install",
             (Self::Fio, _) => "fio",
+            (Self::Npm, _) => "npm",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",
             (Self::WireguardGo, Fedora | Arch) => return None,

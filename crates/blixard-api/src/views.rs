@@ -152,6 +152,9 @@ pub struct NodeView {
     pub labels: BTreeMap<String, String>,
     /// Version of Blixard on the node.
     pub version: String,
+    /// Its label `name`, or else the name of its host; `null` below feature level 3.
+    #[serde(default)]
+    pub name: Option<String>,
 }
 
 /// Request to give a client a role. The client may be new, or have another role.

@@ -208,6 +208,11 @@ impl State {
             }
             Change::ConnectClient { node, session } => self.connect_client(by, *node, *session),
             Change::Move(change) => self.change_moves(change, by),
+            Change::ReportHostName { node, name } => {
+                check_reporter(by, *node)?;
+                self.name_host(*node, name)
+            }
+            Change::CancelJobs(id) => self.cancel_points(*id, at),
         }
     }
 

@@ -197,6 +197,7 @@ impl AuditEntry {
             ["connect", ..] => Some("join network"),
             ["failover", ..] => Some("fail over"),
             ["migrate", ..] => Some("migrate vm"),
+            ["cancel", "jobs", ..] => Some("cancel jobs"),
             ["cancel", ..] => Some("cancel move"),
             ["suspend", ..] => Some("suspend vm"),
             ["cordon", ..] => Some("cordon node"),

@@ -399,6 +399,15 @@ pub enum Change {
     },
     /// Moves or suspends a VM, or cordons a node.
     Move(crate::MoveChange),
+    /// Reports the name of a node's host.
+    ReportHostName {
+        /// The node.
+        node: NodeId,
+        /// The name, which may be any text.
+        name: String,
+    },
+    /// Ends the snapshots and backups of a VM that are not complete.
+    CancelJobs(VmId),
 }
 
 impl Change {

@@ -103,6 +103,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.moves),
         decode: |state, json| from_json(json).map(|value| state.moves = value),
     },
+    Section {
+        name: "host_names",
+        encode: |state| unless_default(&state.host_names),
+        decode: |state, json| from_json(json).map(|value| state.host_names = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

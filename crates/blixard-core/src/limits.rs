@@ -93,6 +93,8 @@ pub const WORD_CHARS_MAX: usize = 63;
 
 /// Length of a vm's description, in characters.
 pub const DESCRIPTION_CHARS_MAX: usize = 255;
+/// Longest name of a host. Linux allows 64 bytes, which may not be UTF-8.
+pub const HOST_NAME_BYTES_MAX: usize = 255;
 /// Addresses of one guest in the state. A guest with containers has many more, which are of no use outside of it.
 pub const GUEST_ADDRESSES_MAX: usize = 4;
 /// Disks of one VM. No driver attaches more.

@@ -91,6 +91,9 @@ pub struct State {
     /// Moves, cordons and suspended guests.
     #[serde(skip)]
     pub moves: crate::Moves,
+    /// Names of the nodes' hosts.
+    #[serde(skip)]
+    pub host_names: BTreeMap<NodeId, String>,
 }
 
 impl State {

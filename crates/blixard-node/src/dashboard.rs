@@ -11,7 +11,7 @@ use blixard_api::{DashboardLinkView, LocalApi};
 use blixard_core::{EndpointId, NodeId};
 use blixard_transport::relay::Certificate;
 use blixard_transport::write_private;
-use blixard_ui::Logins;
+use blixard_ui::{ImageTools, Logins};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
@@ -36,6 +36,7 @@ pub(crate) struct Dashboard {
     /// Hash of the certificate, if it is the node's own.
     fingerprint: Option<String>,
     logins: Logins,
+    tools: Option<ImageTools>,
 }
 
 /// Ends all sessions when it is dropped. Their streams would hold the files of a node that stops.
@@ -64,7 +65,12 @@ fn own_certificate(path: &Path, node: NodeId) -> anyhow::Result<String> {
 impl Dashboard {
     /// Binds the port and reads the certificate, if the settings have a dashboard. `own` is the file for the node's own
     /// certificate.
-    pub(crate) async fn open(config: &UiConfig, own: &Path, node: NodeId) -> anyhow::Result<Option<Self>> {
+    pub(crate) async fn open(
+        config: &UiConfig,
+        own: &Path,
+        node: NodeId,
+        tools: Option<ImageTools>,
+    ) -> anyhow::Result<Option<Self>> {
         let Some(address) = config.address()? else { return Ok(None) };
         let (certificate, fingerprint) = match config.certificate.clone().zip(config.key.clone()) {
             Some((chain, key)) => (Certificate::read(chain, key).await.context("use ui.certificate")?, None),
@@ -80,7 +86,15 @@ impl Dashboard {
         let listener = listener::bind(address).await.with_context(|| format!("bind TCP {address} for ui.listen"))?;
         let address = SocketAddr::new(address.ip(), listener.local_addr().context("read the port")?.port());
         let (listener, tls) = (Arc::new(listener), certificate.server_config().into());
-        Ok(Some(Self { listener, address, url: config.url.clone(), tls, fingerprint, logins: Logins::default() }))
+        Ok(Some(Self {
+            listener,
+            address,
+            url: config.url.clone(),
+            tls,
+            fingerprint,
+            logins: Logins::default(),
+            tools,
+        }))
     }
 
     /// Returns a link that logs in as `client`. `own` has the addresses of this node.
@@ -95,7 +109,8 @@ impl Dashboard {
     /// Serves browsers until this future is dropped.
     pub(crate) async fn run(self, api: LocalApi, node: NodeId) {
         let _serving = Serving(self.logins.clone());
-        let pages = blixard_ui::Dashboard::of_node(api, self.logins.clone(), self.address.port(), node);
+        let pages =
+            blixard_ui::Dashboard::of_node(api, self.logins.clone(), self.address.port(), node).with_tools(self.tools);
         tracing::info!(address = %self.address, "serving the dashboard; `blixard ui --node {node}` prints a link to it");
         let serve = |stream: TcpStream, from| {
             // Without the option, keystrokes of a console are only slower.

@@ -8,6 +8,7 @@ mod enter;
 mod explain;
 mod guests;
 mod hellos;
+mod host_name;
 mod join_targets;
 mod leave;
 mod membership;
@@ -120,6 +121,18 @@ impl Node {
     /// # Errors
     /// Fails as described by [`StartError`].
     pub async fn start(config: NodeConfig, user: UserState) -> Result<Self, StartError> {
+        Self::start_with_tools(config, user, None).await
+    }
+
+    /// Like [`Self::start`]. With `tools`, the node's dashboard can also download and convert images.
+    ///
+    /// # Errors
+    /// Fails as described by [`StartError`].
+    pub async fn start_with_tools(
+        config: NodeConfig,
+        user: UserState,
+        tools: Option<blixard_ui::ImageTools>,
+    ) -> Result<Self, StartError> {
         let data = Arc::new(DataDir::open(&config.data_dir)?);
         let ticket: Option<Ticket> = match &config.join {
             Some(text) => Some(text.parse().context("read the ticket given with --join")?),
@@ -143,7 +156,7 @@ impl Node {
         logs.capture();
         // On the heap, because these futures are large, and callers put them into their own.
         let core = Box::pin(CoreServices::open(&config, &data, key, is_in_use)).await?;
-        let starting = Self::start_with(core.clone(), config, data, logs, claim, user, ticket);
+        let starting = Self::start_with(core.clone(), config, data, logs, claim, (user, tools), ticket);
         match Box::pin(starting).await {
             Ok(node) => Ok(node),
             Err(error) => {
@@ -160,7 +173,7 @@ impl Node {
         data: Arc<DataDir>,
         logs: Logs,
         claim: Claim,
-        user: UserState,
+        (user, tools): (UserState, Option<blixard_ui::ImageTools>),
         ticket: Option<Ticket>,
     ) -> Result<Self, StartError> {
         let mut tasks = Tasks::new(core.metrics.clone());
@@ -168,7 +181,7 @@ impl Node {
         tasks.keep("claim", &Arc::new(claim), |_| std::future::pending());
         let http_listener = http::listen(config.bind).await?;
         relays::start_own(&config, &core.transport, &mut tasks).await?;
-        let services = Services::open(config, data, core, logs).await?;
+        let services = Services::open(config, data, core, logs, tools).await?;
         services.start_tasks(&mut tasks, http_listener);
         services.accept_connections();
 

@@ -1,155 +1,246 @@
-// Actions of the user: forms, confirmations and their results. Each shows the command that does the same.
-//
-// An action is `{ command, run, done }`: a command line, a function that sends the requests, and a text for success.
+// Actions of the user: buttons, forms, confirmations and their results. Each shows the command that does the same.
 
+import { failureOf } from "./api.js";
 import { element, h, patch } from "./dom.js";
 import { quote, sentence } from "./format.js";
-import { reloadAll } from "./state.js";
+import { icon } from "./icons.js";
+import { may, reloadAll } from "./state.js";
 
 /** Time for which the notice of a successful action stays. Errors stay until they are closed. */
 const NOTICE_MS = 12_000;
 const NOTICES_MAX = 3;
+/** Pause in the typing after which the node checks a form. */
+const CHECK_AFTER_MS = 300;
+/** @type {string[]} */
 let clusterFlags = [];
 
-/** Sets the flags that make a command reach the cluster of this dashboard. */
+/** Sets the flags that make a command reach the cluster of this dashboard. @param {string[]} flags */
 export function setClusterFlags(flags) {
   clusterFlags = flags;
 }
 
-/** Builds a command line. Words may be nested in arrays; `null`, `undefined` and `false` are left out. */
+/**
+ * Builds a command line. Words may be nested in arrays; `null`, `undefined` and `false` are left out.
+ * @param {unknown[]} words
+ */
 export function command(...words) {
-  const given = ["blixard", words, clusterFlags].flat(Infinity).filter((word) => word != null && word !== false);
+  const given = ["blixard", words, clusterFlags].flat(5).filter((word) => word != null && word !== false);
   return given.map((word) => quote(String(word))).join(" ");
 }
 
-/** Returns the words of a flag, or none if its value is empty. */
+/** Returns the words of a flag, or none if its value is empty. @type {(name: string, value: unknown) => string[]} */
 export function flag(name, value) {
   if (value == null || value === "") return [];
-  return String(value).startsWith("-") ? [`${name}=${value}`] : [name, value];
+  return String(value).startsWith("-") ? [`${name}=${value}`] : [name, String(value)];
 }
 
-/** Shows text that is meant to be pasted into a shell. */
+/** Shows text that is meant to be pasted into a shell. @param {string} text */
 export function commandLine(text) {
-  async function copy({ target }) {
+  async function copy(/** @type {{ target: HTMLElement }} */ { target }) {
     await navigator.clipboard.writeText(text);
     target.textContent = "Copied";
   }
   return h("div.command", h("code", text), h("button", { type: "button", onclick: copy }, "Copy"));
 }
 
-/** Shows the result of an action in a corner of the page. */
+/** @param {Failure | { message: string } | null | undefined} error */
+export const problem = (error) => error && h("p.banner.bad", { role: "alert" }, sentence(error.message));
+
+/** Shows the result of an action in a corner of the page. @type {(text: string, line: string, isError: boolean) => void} */
 export function notify(text, line, isError) {
   const close = h("button.close", { "aria-label": "Close", onclick: () => notice.remove() }, "×");
   const attributes = { class: isError && "bad", role: isError && "alert" };
   const notice = element(h("div.notice", attributes, h("p", text), close, commandLine(line)));
-  const notices = document.getElementById("notices");
+  const notices = /** @type {HTMLElement} */ (document.getElementById("notices"));
   notices.append(notice);
-  if (notices.children.length > NOTICES_MAX) notices.firstChild.remove();
+  if (notices.children.length > NOTICES_MAX) notices.firstChild?.remove();
+  /** @type {() => unknown} */
   const expire = () => (notice.matches(":hover, :focus-within") ? setTimeout(expire, NOTICE_MS) : notice.remove());
   if (!isError) setTimeout(expire, NOTICE_MS);
 }
 
-/** Describes a button that carries out an action at once. `subject` completes its label for screen readers. */
-export function actionButton(label, subject, action) {
-  async function onclick() {
+/**
+ * Describes a button. It is disabled for a user without its role, and shows why `onclick` has failed.
+ * @param {string} label
+ * @param {() => unknown} onclick
+ * @param {object} [options]
+ * @param {string} [options.subject] Completes the label for screen readers.
+ * @param {Role} [options.role]
+ * @param {"primary" | "risky" | false} [options.kind]
+ * @param {import("./icons.js").IconName} [options.picture]
+ * @param {string} [options.title]
+ */
+export function button(label, onclick, { subject, role = "operator", kind, picture, title } = {}) {
+  async function press() {
+    if (!may(role)) return;
     try {
-      await action.run();
-      notify(action.done, action.command, false);
+      await onclick();
     } catch (error) {
-      notify(sentence(error.message), action.command, true);
+      notify(sentence(failureOf(error).message), title ?? command("doctor"), true);
     }
-    reloadAll();
   }
-  return h("button", { "aria-label": `${label} ${subject}`, title: action.command, onclick }, label);
+  const attributes = {
+    key: label,
+    type: "button",
+    class: kind,
+    "aria-label": subject && `${label} ${subject}`,
+    "aria-disabled": !may(role) && "true",
+    title: may(role) ? title : `This needs the role ${role}.`,
+    onclick: press,
+  };
+  return h("button", attributes, picture && icon(picture), label);
 }
 
 /**
- * Opens a dialog with a form. `plan(values)` returns the action for the current values of the fields. The dialog stays
- * open when the action fails, and when it has `result(answer)`, whose content then replaces the form.
+ * Describes a button that carries out an action at once.
+ * @type {(label: string, subject: string, action: Action, picture?: import("./icons.js").IconName) => Described}
  */
-export function openForm({ title, text, fields, submit, isDestructive, plan }) {
-  const dialog = element(h("dialog", { "aria-labelledby": "dialog-title", onclose: () => dialog.remove() }));
-  const heading = h("h2", { id: "dialog-title" }, title);
-  const close = (label) => h("button", { type: "button", onclick: () => dialog.close() }, label);
-  const planned = () => plan(Object.fromEntries(new FormData(dialog.querySelector("form"))));
-  const refresh = () => draw(planned().command);
-  let [isBusy, error] = [false, null];
+export function actionButton(label, subject, action, picture) {
+  async function run() {
+    await action.run(() => {}).finally(reloadAll);
+    notify(action.done ?? "Done.", action.command, false);
+  }
+  return button(label, run, { subject, role: action.role, title: action.command, picture });
+}
 
-  function draw(line) {
+/**
+ * Describes a button that asks before it carries out an action. `isHarmless` is for one that can be undone.
+ * @type {(label: string, subject: string, text: Content, action: Action, isHarmless?: boolean) => Described}
+ */
+export function confirmButton(label, subject, text, action, isHarmless) {
+  const form = { title: `${label} ${subject}?`, text, submit: label, isDestructive: !isHarmless, plan: () => action };
+  const { role, command: title } = action;
+  return button(label, () => openForm(form), { subject, role, title, kind: !isHarmless && "risky" });
+}
+
+/** Describes a button that opens a list of further buttons. @type {(subject: string, ...buttons: Content[]) => Described} */
+export function menu(subject, ...buttons) {
+  /** @typedef {{ currentTarget: HTMLDetailsElement, target: Element, relatedTarget?: Node, key?: string }} MenuEvent */
+  const close = (/** @type {MenuEvent} */ { currentTarget }) => void (currentTarget.open = false);
+  const handlers = {
+    onclick: (/** @type {MenuEvent} */ event) => void (event.target.closest("button") && close(event)),
+    onkeydown: (/** @type {MenuEvent} */ event) => void (event.key === "Escape" && close(event)),
+  };
+  return h("details.menu", handlers, h("summary", { "aria-label": `More for ${subject}` }, "More"), h("div", buttons));
+}
+
+addEventListener("click", ({ target }) => {
+  for (const open of document.querySelectorAll(".menu[open]")) {
+    if (!open.contains(/** @type {Node} */ (target))) open.removeAttribute("open");
+  }
+});
+
+/** Opens a dialog, and returns its element. @param {string} [kind] */
+export function openDialog(kind) {
+  const attributes = { class: kind, "aria-labelledby": "dialog-title", onclose: () => dialog.remove() };
+  const dialog = /** @type {HTMLDialogElement} */ (element(h("dialog", attributes)));
+  document.body.append(dialog);
+  return dialog;
+}
+
+/**
+ * Opens a dialog with a form. It stays open when the action fails, and when that has a `result`.
+ * @template T
+ * @param {object} form
+ * @param {string} form.title
+ * @param {Content} [form.text]
+ * @param {Content} [form.fields]
+ * @param {string} form.submit
+ * @param {boolean} [form.isDestructive]
+ * @param {(values: Values, form: HTMLFormElement) => Action<T>} form.plan Returns the action for the fields' values.
+ * @param {(form: HTMLFormElement, name: string) => void} [form.onInput] Changes fields that depend on another.
+ */
+export function openForm({ title, text, fields, submit, isDestructive, plan, onInput }) {
+  const dialog = openDialog();
+  const heading = h("h2", { id: "dialog-title" }, title);
+  const close = (/** @type {string} */ label) => h("button", { type: "button", onclick: () => dialog.close() }, label);
+  const form = () => /** @type {HTMLFormElement} */ (dialog.querySelector("form"));
+  const planned = () => plan(/** @type {Values} */ (Object.fromEntries(new FormData(form()))), form());
+  let [line, isBusy, timer, version] = ["", false, 0, 0];
+  /** Result of the check, or the progress or error of the action. @type {Content} */
+  let status;
+
+  function draw() {
     const confirm = h("button", { class: isDestructive ? "danger" : "primary", "aria-disabled": `${isBusy}` }, submit);
-    const form = h(
-      "form",
-      { oninput: refresh, onsubmit },
-      heading,
-      text && h("p", text),
-      fields && h("div.fields", fields),
-      h("p.hint", "The same on the command line:"),
-      commandLine(line),
-      error && h("p.banner.bad", { role: "alert" }, sentence(error.message)),
-      h("div.buttons", close("Cancel"), confirm),
-    );
-    patch(dialog, form);
+    const buttons = h("div.buttons", close(isBusy ? "Close" : "Cancel"), confirm);
+    const foot = h("footer", h("div.status", { role: "status" }, status), commandLine(line), buttons);
+    // A field of a closed section cannot show its problem.
+    const reveal = (/** @type {Event} */ { target }) =>
+      /** @type {Element} */ (target).closest("details")?.setAttribute("open", "");
+    const body = h("div.body", text && h("p", text), fields && h("div.fields", fields));
+    patch(dialog, h("form", { oninput, onchange: oninput, onsubmit }, heading, body, foot));
+    dialog.querySelectorAll("input").forEach((input) => (input.oninvalid = reveal));
   }
 
+  /** @param {Content} content */
+  function say(content) {
+    status = content;
+    draw();
+  }
+
+  /** @param {Event} [event] */
+  function oninput(event) {
+    if (event) onInput?.(form(), /** @type {HTMLInputElement} */ (event.target).name);
+    const [action, own] = [planned(), ++version];
+    line = action.command;
+    draw();
+    async function check() {
+      const result = form().matches(":valid") ? await action.check?.().catch(problem) : null;
+      if (own === version && !isBusy) say(result);
+    }
+    clearTimeout(timer);
+    if (action.check) timer = setTimeout(check, event ? CHECK_AFTER_MS : 0);
+  }
+
+  /** @param {Event} event */
   async function onsubmit(event) {
     event.preventDefault();
     if (isBusy) return;
     const action = planned();
-    [isBusy, error] = [true, null];
-    refresh();
+    clearTimeout(timer);
+    [isBusy, version] = [true, version + 1];
+    say(null);
     try {
-      const answer = await action.run();
+      const answer = await action.run(say);
       if (action.result) {
-        patch(dialog, heading, action.result(answer), h("div.buttons", close("Close")));
-        dialog.querySelector("button").focus();
+        patch(dialog, heading, h("div.body", action.result(answer)), h("div.buttons", close("Close")));
+        dialog.querySelector("button")?.focus();
       } else {
         dialog.close();
-        notify(action.done, action.command, false);
+        notify(action.done ?? "Done.", action.command, false);
       }
-    } catch (failure) {
-      [isBusy, error] = [false, failure];
-      if (dialog.open) refresh();
-      else notify(sentence(failure.message), action.command, true);
+    } catch (error) {
+      isBusy = false;
+      if (dialog.open) say(problem(failureOf(error)));
+      else notify(sentence(failureOf(error).message), action.command, true);
     }
     reloadAll();
   }
 
-  draw("");
-  refresh();
-  document.body.append(dialog);
+  draw();
+  oninput();
   dialog.showModal();
   // Enter must not confirm a deletion by accident.
-  if (!fields) dialog.querySelector(".buttons button").focus();
+  if (!fields) dialog.querySelector(/** @type {"button"} */ (".buttons button"))?.focus();
 }
 
-/** Describes a button that asks before it carries out an action that cannot be undone. */
-export function confirmButton(label, subject, text, action) {
-  const title = `${label} ${subject}`;
-  const onclick = () => openForm({ title: `${title}?`, text, submit: label, isDestructive: true, plan: () => action });
-  return h("button.risky", { "aria-label": title, title: action.command, onclick }, label);
-}
-
-/** Describes an input with its label. */
+/** Describes an input with its label. @type {(label: string, name: string, attributes?: object) => Described} */
 export const field = (label, name, attributes) =>
   h("label", label, h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes }));
 
-/** Describes an input for several lines. */
+/** Describes an input for several lines. @type {(label: string, name: string, text: string, rows: number) => Described} */
 export const textField = (label, name, text, rows) =>
   h("label.wide", label, h("textarea", { name, rows, spellcheck: "false" }, text));
 
-/** Describes a list to choose from. Each option is a value, or a value and its text. */
+/** @typedef {string | number | [string | number, string]} Choice A value, or a value and its text. */
+
+/** Describes a list to choose from. @type {(label: string, name: string, options: Choice[], selected?: unknown) => Described} */
 export function choice(label, name, options, selected) {
-  const option = ([value, text = value]) => h("option", { value, selected: value === selected }, text);
-  return h(
-    "label",
-    label,
-    h(
-      "select",
-      { name },
-      options.map((item) => option([item].flat())),
-    ),
-  );
+  const pairs = options.map((option) => (Array.isArray(option) ? option : [option, option]));
+  const items = pairs.map(([value, text]) => h("option", { value, selected: `${value}` === `${selected}` }, text));
+  return h("label", label, h("select", { name }, items));
 }
 
+/** @type {(label: string, name: string, checked?: boolean) => Described} */
 export const checkbox = (label, name, checked) =>
   h("label.check", h("input", { type: "checkbox", name, checked }), label);

@@ -1,5 +1,7 @@
 // Graphs of the key figures that a node stores about itself and its VMs.
+// @ts-nocheck
 
+import { call } from "./api.js";
 import { h } from "./dom.js";
 import { bytes, rate, time } from "./format.js";
 import { changesOf, redraw, resource } from "./state.js";
@@ -13,7 +15,7 @@ const [WIDTH, HEIGHT] = [1000, 100];
 const GAP_STEPS = 2;
 /** Graphs, each with the least value at its top, so that noise stays small, and its lines by field. */
 const GRAPHS = [
-  { title: "Processors", format: (permille) => `${permille / 10} %`, top: 125, lines: { cpu_permille: "" } },
+  { title: "Processors", format: (permille) => `${permille / 10} %`, top: 1000, lines: { cpu_permille: "" } },
   { title: "Memory", format: bytes, top: 2 ** 20, lines: { memory_bytes: "" } },
   { title: "Disk", format: bytes, top: 2 ** 20, lines: { disk_bytes: "" } },
   {
@@ -35,11 +37,12 @@ function withoutGaps({ samples, step_s: stepS }) {
 }
 
 /** Describes a graph with the values of the sample nearest to `pointed`, a fraction of its width. */
-function graph({ title, format, top: leastTop, lines }, history, spanS, pointed, point) {
+function graph({ title, format, top: leastTop, lines }, history, capacity, { spanS, pointed, point }) {
   const fields = Object.keys(lines);
   if (history.samples[0][fields[0]] === null) return null;
   const highest = Math.max(...history.samples.flatMap((sample) => fields.map((field) => sample[field])));
-  const top = leastTop * 2 ** Math.max(0, Math.ceil(Math.log2(highest / leastTop)));
+  const rounded = leastTop * 2 ** Math.max(0, Math.ceil(Math.log2(highest / leastTop)));
+  const top = Math.max(highest, capacity[fields[0]] || (title === "Processors" ? leastTop : rounded));
   const x = (sample) => Math.max(0, WIDTH * (1 - (history.now - sample.at) / (spanS * 1000)));
   const distance = (sample) => Math.abs(x(sample) - (pointed ?? 1) * WIDTH);
   const shown = history.samples.reduce((best, sample) => (distance(sample) <= distance(best) ? sample : best));
@@ -73,14 +76,15 @@ function graph({ title, format, top: leastTop, lines }, history, spanS, pointed,
   );
 }
 
-/** Follows the history at `urlOf(spanS)`. Returns a function that describes its graphs, given the node that has it. */
+/** Follows the history at `urlOf(spanS)`. Returns a function that describes its graphs, given the node that has it,
+ * and the capacities by field, which are the tops of the graphs. */
 export function historyCard(urlOf, signal) {
   let [spanS, node, history, controller, pointed] = [Object.values(SPANS_S)[0], null, null, null, null];
   function select(seconds) {
     controller?.abort();
     [spanS, controller] = [seconds, new AbortController()];
     const follows = changesOf("figures", node);
-    history = resource(urlOf(spanS), AbortSignal.any([signal, controller.signal]), { follows });
+    history = resource(() => call("GET", urlOf(seconds)), AbortSignal.any([signal, controller.signal]), { follows });
     redraw();
   }
   function point(fraction) {
@@ -89,14 +93,14 @@ export function historyCard(urlOf, signal) {
   }
   const button = ([text, seconds]) =>
     h("button", { "aria-pressed": `${seconds === spanS}`, onclick: () => select(seconds) }, text);
-  const graphs = (value) =>
+  const graphs = (value, capacity) =>
     value.samples.length === 0
       ? h("p.empty", "There are no figures for this time yet.")
       : h(
           "div.graphs",
-          GRAPHS.map((kind) => graph(kind, value, spanS, pointed, point)),
+          GRAPHS.map((kind) => graph(kind, value, capacity, { spanS, pointed, point })),
         );
-  return (owner) => {
+  return (owner, capacity) => {
     if (owner !== node) {
       node = owner;
       select(spanS);
@@ -104,7 +108,7 @@ export function historyCard(urlOf, signal) {
     return card(
       null,
       h("div.toolbar", h("h2", "Usage"), h("div.buttons", Object.entries(SPANS_S).map(button))),
-      loaded(history, graphs),
+      loaded(history, (value) => graphs(value, capacity)),
     );
   };
 }

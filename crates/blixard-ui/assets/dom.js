@@ -1,5 +1,6 @@
 // Updates the document from descriptions of elements. Elements that stay keep their focus, input and scroll position.
 // Strings always become text nodes, so data of users is never read as markup.
+// @ts-nocheck
 
 const SVG = "http://www.w3.org/2000/svg";
 /** The description from which each element was last updated. */
@@ -9,6 +10,7 @@ const described = new WeakMap();
  * Describes an element. `name` may have classes, as in `p.hint`. Attributes are optional: `key` identifies the element
  * among its siblings, and functions are event handlers. Children are descriptions, text, arrays of them, or DOM nodes,
  * which are inserted unchanged. `null`, `undefined` and `false` are left out.
+ * @type {(name: string, ...attributesAndChildren: (Content | object)[]) => Described}
  */
 export function h(name, ...children) {
   const [tag, ...classes] = name.split(".");
@@ -18,7 +20,7 @@ export function h(name, ...children) {
   return { tag, key, attributes, children };
 }
 
-/** Makes the children of `parent` match the descriptions. */
+/** Makes the children of `parent` match the descriptions. @type {(parent: Element, ...children: Content[]) => void} */
 export function patch(parent, ...children) {
   const identity = (description) => `${description.tag} ${description.key ?? description.attributes.class}`;
   const reusable = Map.groupBy(parent.childNodes, (node) => {
@@ -42,7 +44,7 @@ export function patch(parent, ...children) {
   }
 }
 
-/** Creates a DOM element from a description. */
+/** Creates a DOM element from a description. @type {(description: Described) => HTMLElement} */
 export function element(description) {
   return update(document.createElement(description.tag), description);
 }
@@ -60,6 +62,8 @@ function update(node, description) {
     if (name.startsWith("on")) node[name] = value;
     // The content security policy allows styles only through this property.
     else if (name === "style") node.style.cssText = value ?? "";
+    // The attribute only sets the state before the first click.
+    else if (name === "checked") node.checked = Boolean(value);
     else if (value == null || value === false) node.removeAttribute(name);
     else node.setAttribute(name, value === true ? "" : value);
   }

@@ -1,4 +1,5 @@
 // Converts between values and text, with the units of the command line.
+// @ts-nocheck
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 export const MIB = 2 ** 20;
@@ -14,6 +15,7 @@ export function bytes(count) {
 export const mebibytes = (count) => bytes(count * MIB);
 export const rate = (bytesPerS) => `${bytes(bytesPerS)}/s`;
 export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
+/** @type {<T>(items: T[], of: (item: T) => number) => number} */
 export const sum = (items, of) => items.reduce((total, item) => total + of(item), 0);
 export const sentence = (text) => text.replace(/^(vm\b|.)/, (start) => start.toUpperCase());
 export const labels = (map) => Object.entries(map).map(([key, value]) => `${key}=${value}`);
@@ -32,7 +34,7 @@ export function time(unixMs) {
   return Number.isNaN(local.getTime()) ? NONE : local.toISOString().slice(0, 19).replace("T", " ");
 }
 
-/** Formats a published port as `--publish` takes it. */
+/** Formats a published port as `--publish` takes it. @type {(port: Api["PublishedPort"]) => string} */
 export function port({ host_address: address, host_port, guest_port, protocol }) {
   const host = address ? `${address.includes(":") ? `[${address}]` : address}:` : "";
   return `${host}${host_port}:${guest_port}/${protocol}`;

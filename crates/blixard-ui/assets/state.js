@@ -1,8 +1,8 @@
 // Data of the cluster that pages share, and the rules for loading it again.
 //
-// Events and notices of changes drive all loads. Only a failed load is repeated on a timer. A hidden tab loads nothing.
+// Events and notices of changes drive most loads. A hidden tab loads nothing.
 
-import { followLines, get } from "./api.js";
+import { failureOf, followLines, login, request, url } from "./api.js";
 
 /** Most events and audit entries that a page keeps. */
 export const ENTRIES_MAX = 1000;
@@ -10,14 +10,32 @@ export const ENTRIES_MAX = 1000;
 const LOAD_GAP_MS = 400;
 /** Wait before a failed load is repeated. */
 const RETRY_MS = 3000;
+/** Time between two loads of the resources that VMs use. */
+const USAGE_EVERY_MS = 15_000;
+const ROLES = ["viewer", "operator", "admin"];
 
 const changes = new EventTarget();
-const announce = (kind) => changes.dispatchEvent(new CustomEvent("change", { detail: kind }));
+const announce = (/** @type {string | null} */ kind) =>
+  changes.dispatchEvent(new CustomEvent("change", { detail: kind }));
+const nothing = () => ({ value: undefined, error: null });
 let draw = () => {};
 let isDrawPending = false;
 
-/** Events, newest first, and the reason why their stream is closed. `start` adds the resources `cluster` and `vms`. */
-export const state = { events: [], isLive: false, error: null };
+export const state = {
+  /** Newest first. @type {Api["EventView"][]} */
+  events: [],
+  isLive: false,
+  /** Reason why the stream of events is closed. @type {Failure | null} */
+  error: null,
+  /** @type {Resource<Api["ClusterView"]>} */
+  cluster: nothing(),
+  /** @type {Resource<Vm[]>} */
+  vms: nothing(),
+  /** @type {Resource<Api["CordonView"][]>} */
+  cordons: nothing(),
+  /** The user. @type {Resource<Api["ClientView"]>} */
+  caller: nothing(),
+};
 
 /** Draws the page again before the next frame. */
 export function redraw() {
@@ -32,28 +50,41 @@ export function redraw() {
 /** Loads all resources again, for example after an action. */
 export const reloadAll = () => announce(null);
 
+/** @param {number} ms */
+export const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
+
 /**
- * Returns `{ value, error }`, and keeps it current until `signal` aborts. `source` is a path or a function that loads
- * the value. It is loaded again after each event whose kind matches `on`, and after each notice of the stream at
- * `follows`. A load is repeated when it fails, or when `isPartial(value)`.
+ * Returns a value, and keeps it current until `signal` aborts. A failed load is repeated.
+ * @template T
+ * @param {() => Promise<T>} source
+ * @param {AbortSignal} signal
+ * @param {object} [when]
+ * @param {RegExp} [when.on] Kinds of events after which it is loaded again. `state` is any change of the state.
+ * @param {string} [when.follows] Stream of notices after each of which it is loaded again.
+ * @param {(value: T) => number | false} [when.afterMs] Time after which a value is out of date.
+ * @returns {Resource<T>}
  */
-export function resource(source, signal, { on, follows, isPartial } = {}) {
-  const self = { value: undefined, error: null };
+export function resource(source, signal, { on, follows, afterMs } = {}) {
+  /** @type {Resource<T>} */
+  const self = nothing();
   let [isWanted, isLoading, timer] = [false, false, 0];
   async function load() {
-    if (!isWanted || isLoading || document.hidden || signal.aborted) return;
+    if (!isWanted || isLoading || document.hidden || signal.aborted || login.signal.aborted) return;
     [isWanted, isLoading] = [false, true];
     clearTimeout(timer);
+    const begun = performance.now();
+    let waitMs;
     try {
-      self.value = await (typeof source === "string" ? get(source) : source());
-      self.error = null;
+      const value = await source();
+      [self.value, self.error, waitMs] = [value, null, afterMs?.(value)];
     } catch (error) {
-      self.error = error;
+      self.error = failureOf(error);
+      waitMs = !["forbidden", "not_found"].includes(self.error.kind ?? "") && RETRY_MS;
     }
     redraw();
-    const mayPass = self.error ? !["forbidden", "not_found"].includes(self.error.kind) : isPartial?.(self.value);
-    if (mayPass) timer = setTimeout(want, RETRY_MS);
-    await new Promise((resume) => setTimeout(resume, LOAD_GAP_MS));
+    if (waitMs) timer = setTimeout(want, waitMs);
+    // A long list then takes at most half of the time, however often it changes.
+    await pause(Math.max(LOAD_GAP_MS, Math.min(performance.now() - begun, RETRY_MS)));
     isLoading = false;
     load();
   }
@@ -61,7 +92,11 @@ export function resource(source, signal, { on, follows, isPartial } = {}) {
     isWanted = true;
     load();
   }
-  changes.addEventListener("change", ({ detail }) => (detail === null || on?.test(detail)) && want(), { signal });
+  function onChange(/** @type {Event} */ event) {
+    const kind = /** @type {CustomEvent<string | null>} */ (event).detail;
+    if (kind === null || on?.test(kind)) want();
+  }
+  changes.addEventListener("change", onChange, { signal });
   document.addEventListener("visibilitychange", load, { signal });
   // While the stream is closed, changes may go unnoticed.
   if (follows) followLines(follows, signal, { onOpen() {}, onItem: want, onEnd: want });
@@ -69,37 +104,49 @@ export function resource(source, signal, { on, follows, isPartial } = {}) {
   return self;
 }
 
-/** Returns the path of the notices that data has changed on a node, or without one on any. */
-export const changesOf = (data, node) => `/v1/changes?of=${data}${node == null ? "" : `&node=${node}`}`;
+/**
+ * Returns the address of the notices that data has changed on a node, or without one on any.
+ * @type {(data: Api["Followed"], node?: number | null) => string}
+ */
+export const changesOf = (of, node) => url("GET /v1/changes", { of, node });
 
-/** Returns `{ value, error }` for a stream of JSON lines. `add(value, item)` returns the value after each line. */
-export function stream(url, signal, initial, add) {
-  const self = { value: undefined, error: null };
-  const set = (fields) => {
+/**
+ * Returns a value that follows from a stream of JSON lines.
+ * @template T
+ * @param {string} address
+ * @param {AbortSignal} signal
+ * @param {() => T | undefined} initial
+ * @param {(value: T, line: any) => T} add
+ * @returns {Resource<T>}
+ */
+export function stream(address, signal, initial, add) {
+  /** @type {Resource<T>} */
+  const self = nothing();
+  const set = (/** @type {Partial<Resource<T>>} */ fields) => {
     Object.assign(self, fields);
     redraw();
   };
-  followLines(url, signal, {
+  followLines(address, signal, {
     onOpen: () => set({ value: initial(), error: null }),
-    onItem: (item) => set({ value: add(self.value, item) }),
+    onItem: (item) => set({ value: add(/** @type {T} */ (self.value), item) }),
     onEnd: (error) => set({ error }),
   });
   return self;
 }
 
-/** Adds an entry to a list that has the newest first. */
+/** Adds an entry to a list that has the newest first. @type {<T>(entries: T[], entry: T) => T[]} */
 export function prepend(entries, entry) {
   if (entries.unshift(entry) > ENTRIES_MAX) entries.pop();
   return entries;
 }
 
-/** Starts to follow the cluster, and calls `onChange` whenever the page may have to change. */
+/** Starts to follow the cluster. @param {() => void} onChange Is called whenever the page may have to change. */
 export function start(onChange) {
-  const { signal } = new AbortController();
+  const { signal } = login;
   draw = onChange;
-  let version;
+  let version = "";
   async function loadCluster() {
-    const cluster = await get("/v1/cluster?stale=true");
+    const cluster = await request("GET /v1/cluster", { stale: true });
     // The list of VMs depends on the log, and on the nodes that answer. Without a leader, guests also start and end
     // without a change of the log.
     const before = version;
@@ -108,10 +155,12 @@ export function start(onChange) {
     return cluster;
   }
   // A leader that answers too late appears as none, and no notice follows when it is quick again.
-  const isPartial = (cluster) => cluster.leader === null;
-  state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster"), isPartial });
-  state.vms = resource("/v1/vms?stale=true", signal, { on: /^state$/ });
-  followLines(`/v1/events/watch?stale=true&last=${ENTRIES_MAX}`, signal, {
+  const afterMs = (/** @type {Api["ClusterView"]} */ cluster) => cluster.leader === null && RETRY_MS;
+  state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster"), afterMs });
+  state.vms = resource(() => request("GET /v1/vms", { stale: true }), signal, { on: /^state$/ });
+  state.cordons = resource(() => request("GET /v1/cluster/cordons"), signal, { on: /^state$/ });
+  state.caller = resource(() => request("GET /v1/caller"), signal, { on: /^state$/ });
+  followLines(url("GET /v1/events/watch", { stale: true, last: ENTRIES_MAX }), signal, {
     onOpen() {
       Object.assign(state, { events: [], isLive: true, error: null });
       reloadAll();
@@ -130,3 +179,28 @@ export function start(onChange) {
 
 /** Returns the nodes of the cluster, or none before they are loaded. */
 export const nodes = () => state.cluster.value?.nodes ?? [];
+export const vms = () => state.vms.value ?? [];
+
+/** Returns false if the user lacks a role. Nodes of older releases do not tell. @param {Role} role */
+export const may = (role) => ROLES.indexOf(state.caller.value?.role ?? "admin") >= ROLES.indexOf(role);
+
+/** Follows the resources that VMs use, by the id of each. @param {AbortSignal} signal */
+export function usageOfVms(signal) {
+  const load = async () => new Map((await request("GET /v1/usage")).map((usage) => [usage.vm, usage]));
+  return resource(load, signal, { afterMs: () => USAGE_EVERY_MS });
+}
+
+/** @type {WeakMap<Host[], Map<number, string>>} */
+const names = new WeakMap();
+
+/** Returns the name of a host. Hosts of one name also get their numbers. @param {number} id */
+export function hostName(id) {
+  const all = nodes();
+  if (!names.has(all)) {
+    const named = Map.groupBy(all, (node) => node.name);
+    const name = (/** @type {Host} */ { name, id }) =>
+      named.get(name)?.length === 1 ? (name ?? "") : name ? `${name} (${id})` : "";
+    names.set(all, new Map(all.map((node) => [node.id, name(node)])));
+  }
+  return names.get(all)?.get(id) || `node ${id}`;
+}

@@ -9,33 +9,55 @@ macro_rules! embed {
 
 /// Name and content of each file in `assets/`.
 const FILES: &[(&str, &str)] = embed![
-    "index.html",
-    "icon.svg",
-    "layout.css",
-    "controls.css",
-    "data.css",
     "actions.js",
     "api.js",
     "app.js",
     "chart.js",
+    "controls.css",
+    "data.css",
     "dom.js",
     "format.js",
-    "state.js",
-    "terminal.js",
-    "vnc.js",
-    "widgets.js",
-    "pages/cluster.js",
+    "guest.css",
+    "guest/connection.js",
+    "guest/screen.js",
+    "guest/tabs.js",
+    "guest/terminal-keys.js",
+    "guest/terminal.js",
+    "icon.svg",
+    "icons.js",
+    "imports.js",
+    "index.html",
+    "layout.css",
+    "pages/backup-key.js",
+    "pages/backups.js",
     "pages/documents.js",
-    "pages/guest.js",
+    "pages/host.js",
     "pages/images.js",
     "pages/journal.js",
+    "pages/lans.js",
+    "pages/logs.js",
     "pages/network.js",
+    "pages/notifications.js",
+    "pages/overview.js",
     "pages/settings.js",
+    "pages/tasks.js",
     "pages/transfers.js",
     "pages/users.js",
     "pages/vm.js",
-    "pages/vm-form.js",
     "pages/vms.js",
+    "pages/volumes.js",
+    "search.js",
+    "state.js",
+    "table.js",
+    "vm/actions.js",
+    "vm/details.js",
+    "vm/disks.js",
+    "vm/form.js",
+    "vm/properties.js",
+    "vm/released.js",
+    "vm/state.js",
+    "vm/work.js",
+    "widgets.js",
 ];
 
 /// Returns the response for the file at this path of a URL.
@@ -49,4 +71,84 @@ pub(crate) fn find(path: &str) -> Option<Response> {
         _ => "text/javascript; charset=utf-8",
     };
     Some(([(CONTENT_TYPE, kind)], *content).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    /// Requests that change something and that no page sends, with the reason.
+    const LEFT_OUT: &[(&str, &str)] = &[
+        ("POST /v1/blobs", "the dashboard's server sends it for an import"),
+        ("POST /v1/images", "the dashboard's server sends it for an import"),
+        ("POST /v1/vms/{name}/login", "the dashboard's server sends it for a shell"),
+        ("DELETE /v1/definitions/{name}", "it is the form of the deletion of a VM that `apply` uses"),
+        ("POST /v1/cluster/leave", "the page of a host removes it, whichever node answers"),
+        ("POST /v1/cluster/recovery", "it can split a cluster, and has to run at the node that continues"),
+        ("POST /v1/dashboard/links", "a login must not be able to renew itself"),
+        ("POST /v1/logins/rotate", "the command then changes each running guest through ssh"),
+        ("POST /v1/logins/report", "it is a part of that command"),
+        ("POST /v1/net/join", "it needs a network device on the user's computer"),
+        ("PUT /v1/catalogs/catalog/images/{name}", SHARING),
+        ("DELETE /v1/catalogs/catalog/images/{name}", SHARING),
+        ("POST /v1/catalogs/{document}/images/{name}/pull", SHARING),
+        ("PUT /v1/documents/{document}/origin", SHARING),
+        ("DELETE /v1/documents/{document}/origin", SHARING),
+        ("POST /v1/documents/{document}/shares", SHARING),
+        ("DELETE /v1/documents/{document}/shares/{share}", SHARING),
+        ("POST /v1/shares", SHARING),
+        ("DELETE /v1/shares/{share}", SHARING),
+    ];
+    const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
+    /// Most bytes that a browser loads before a console is opened.
+    const FIRST_BYTES_MAX: usize = 300 << 10;
+
+    fn api() -> Value {
+        serde_json::from_str(include_str!("../../../docs/openapi.json")).expect("the document is JSON")
+    }
+
+    fn is_in_a_page(text: &str) -> bool {
+        FILES.iter().any(|(_, content)| content.contains(text))
+    }
+
+    #[test]
+    fn each_change_of_the_api_has_a_place_in_a_page_or_a_reason() {
+        let (api, mut without_place) = (api(), Vec::new());
+        for (path, methods) in api["paths"].as_object().into_iter().flatten() {
+            let changes = ["post", "put", "delete"].into_iter().filter(|method| methods.get(method).is_some());
+            let routes = changes.map(|method| format!("{} {path}", method.to_uppercase()));
+            without_place.extend(routes.filter(|route| !is_in_a_page(&format!("\"{route}\""))));
+        }
+        let mut with_reason = Vec::from_iter(LEFT_OUT.iter().map(|(route, _)| *route));
+        without_place.sort();
+        with_reason.sort_unstable();
+        assert_eq!(without_place, with_reason);
+    }
+
+    /// Returns the paths of the values in a schema.
+    fn paths(api: &Value, schema: &Value, path: &str) -> Vec<String> {
+        let referred = schema["$ref"].as_str().and_then(|target| api.pointer(&target[1..]));
+        if let Some(inner) = referred.or(schema.get("items")).or(schema["anyOf"].get(0)) {
+            return paths(api, inner, path);
+        }
+        let Some(properties) = schema["properties"].as_object() else { return vec![path[1..].to_owned()] };
+        properties.iter().flat_map(|(name, inner)| paths(api, inner, &format!("{path}.{name}"))).collect()
+    }
+
+    #[test]
+    fn the_form_has_each_property_of_a_definition() {
+        let api = api();
+        let mut missing = paths(&api, &api["components"]["schemas"]["VmDefinition"], "");
+        missing.retain(|path| !is_in_a_page(&format!("path: \"{path}\"")));
+        assert_eq!(missing, ["image", "name"], "only these have fields of their own");
+    }
+
+    #[test]
+    fn the_pages_stay_small() {
+        let first = FILES.iter().filter(|(name, _)| !name.starts_with("guest/"));
+        let bytes: usize = first.map(|(_, content)| content.len()).sum();
+        assert!(bytes <= FIRST_BYTES_MAX, "{bytes} bytes");
+    }
 }

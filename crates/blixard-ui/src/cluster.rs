@@ -2,13 +2,18 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use blixard_api::{Client, ClientError, LocalApi, Proxy};
+use blixard_api::{Client, ClientError, Fault, FaultKind, LocalApi, Proxy};
 use blixard_core::{EndpointId, VmName};
-use http::Request;
+use http::header::CONTENT_TYPE;
+use http::{Method, Request};
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Both directions of a console or a screen.
-pub(crate) type Duplex = (Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>);
+/// Largest answer that the server reads itself.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// Both directions of a connection to a guest.
+pub(crate) type Duplex = tokio::io::Join<Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>>;
 
 /// Control API behind a dashboard.
 pub(crate) enum Cluster {
@@ -18,9 +23,17 @@ pub(crate) enum Cluster {
     Local(LocalApi),
 }
 
-fn split(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Duplex {
-    let (output, input) = tokio::io::split(stream);
-    (Box::new(output), Box::new(input))
+fn boxed(opened: Result<impl AsyncRead + AsyncWrite + Send + 'static, ClientError>) -> Result<Duplex, Fault> {
+    let (output, input) = tokio::io::split(opened.map_err(|error| match error {
+        ClientError::Fault(fault) => fault,
+        error => unavailable(error),
+    })?);
+    Ok(tokio::io::join(Box::new(output), Box::new(input)))
+}
+
+/// Returns the fault for an error of a connection.
+pub(crate) fn unavailable(error: impl Into<anyhow::Error>) -> Fault {
+    Fault::new(FaultKind::Unavailable, format!("{:#}", error.into()))
 }
 
 impl Cluster {
@@ -31,17 +44,48 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn console(&self, user: EndpointId, vm: &VmName) -> Result<Duplex, ClientError> {
+    /// Sends a request of the server itself, and returns the body of a successful answer.
+    pub(crate) async fn send(&self, user: EndpointId, method: Method, path: &str, body: Body) -> Result<Body, Fault> {
+        let kind = if path == "/v1/blobs" { "application/octet-stream" } else { "application/json" };
+        let request = Request::builder().method(method).uri(path).header(CONTENT_TYPE, kind).body(body);
+        let request = request.map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))?;
+        let (head, body) = self.forward(user, request).await.into_parts();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let unknown = |_| Fault::new(FaultKind::Internal, format!("the node answered {}", head.status));
+        Err(json(body).await.unwrap_or_else(unknown))
+    }
+
+    /// Like [`Self::send`], for an answer in JSON.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        user: EndpointId,
+        method: Method,
+        path: &str,
+        body: impl Into<Body>,
+    ) -> Result<T, Fault> {
+        json(self.send(user, method, path, body.into()).await?).await
+    }
+
+    pub(crate) async fn console(&self, user: EndpointId, vm: &VmName) -> Result<Duplex, Fault> {
         match self {
-            Self::Remote(client, _) => client.vm_console(vm).await.map(split),
-            Self::Local(api) => api.vm_console(user, vm).await.map(split),
+            Self::Remote(client, _) => boxed(client.vm_console(vm).await),
+            Self::Local(api) => boxed(api.vm_console(user, vm).await),
         }
     }
 
-    pub(crate) async fn screen(&self, user: EndpointId, vm: &VmName) -> Result<Duplex, ClientError> {
+    pub(crate) async fn screen(&self, user: EndpointId, vm: &VmName) -> Result<Duplex, Fault> {
         match self {
-            Self::Remote(client, _) => client.tunnel_to_screen(vm).await.map(split),
-            Self::Local(api) => api.tunnel_to_screen(user, vm).await.map(split),
+            Self::Remote(client, _) => boxed(client.tunnel_to_screen(vm).await),
+            Self::Local(api) => boxed(api.tunnel_to_screen(user, vm).await),
+        }
+    }
+
+    pub(crate) async fn port(&self, user: EndpointId, vm: &VmName, port: u16) -> Result<Duplex, Fault> {
+        match self {
+            Self::Remote(client, _) => boxed(client.tunnel_to_port(vm, port).await),
+            Self::Local(api) => boxed(api.tunnel_to_port(user, vm, port).await),
         }
     }
 
@@ -52,4 +96,10 @@ impl Cluster {
             Self::Local(api) => api.revoked(user).await,
         }
     }
+}
+
+/// Reads a short body.
+pub(crate) async fn json<T: DeserializeOwned>(body: Body) -> Result<T, Fault> {
+    let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX).await.map_err(unavailable)?;
+    serde_json::from_slice(&bytes).map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))
 }

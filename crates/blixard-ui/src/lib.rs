@@ -8,15 +8,23 @@
 //! | `GET /session` | checks the session, and returns the flags for equivalent commands |
 //! | `DELETE /session` | ends the session |
 //! | `/v1/...` | the control API |
-//! | `/socket/v1/...` | a stream, console or screen of the control API, as a WebSocket |
+//! | `/socket/v1/...` | a stream of the control API, as a WebSocket |
+//! | `/socket/guests/VM/console`, `shell`, `screen` | the picture of a terminal or screen, as a WebSocket |
+//! | `GET /catalog` | the images that can be downloaded by name |
+//! | `/imports`, `/imports/NAME` | lists, begins and cancels the user's imports of images |
 //!
-//! The server takes no decision about the cluster, and checks no roles: nodes do both.
+//! The server takes no decision about the cluster, and nodes check the roles. It checks one only before an import.
 
 mod assets;
 mod cluster;
 mod guard;
+mod imports;
 mod logins;
+mod screen;
+mod shell;
 mod socket;
+mod streams;
+mod terminal;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -37,6 +45,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use cluster::Cluster;
 use guard::Guard;
+use imports::Imports;
+pub use imports::{ImageOrigin, ImageTools, ImportProgress};
 pub use logins::Logins;
 use logins::{Refusal, Session};
 
@@ -67,6 +77,7 @@ pub struct Dashboard {
     guard: Arc<Guard>,
     flags: Arc<[String]>,
     session_max: Duration,
+    imports: Imports,
 }
 
 impl Dashboard {
@@ -75,13 +86,26 @@ impl Dashboard {
     pub fn of_client(client: Client, logins: Logins, port: u16, flags: Vec<String>) -> Self {
         let cluster = Arc::new(Cluster::Remote(client.clone(), Proxy::new(client, None)));
         let guard = Arc::new(Guard { logins, has_tls: false, port, command: "blixard ui".to_owned() });
-        Self { cluster, guard, flags: flags.into(), session_max: Duration::MAX }
+        Self { cluster, guard, flags: flags.into(), session_max: Duration::MAX, imports: Imports::default() }
     }
 
     /// Creates a server for browsers that connect to a node with TLS. It acts for the user of each session.
     pub fn of_node(api: LocalApi, logins: Logins, port: u16, node: NodeId) -> Self {
         let guard = Arc::new(Guard { logins, has_tls: true, port, command: format!("blixard ui --node {node}") });
-        Self { cluster: Arc::new(Cluster::Local(api)), guard, flags: [].into(), session_max: NODE_SESSION_MAX }
+        Self {
+            cluster: Arc::new(Cluster::Local(api)),
+            guard,
+            flags: [].into(),
+            session_max: NODE_SESSION_MAX,
+            imports: Imports::default(),
+        }
+    }
+
+    /// Lets users download and convert images. Without tools, they can upload only qcow2 and raw disks.
+    #[must_use]
+    pub fn with_tools(mut self, tools: Option<ImageTools>) -> Self {
+        self.imports.tools = tools;
+        self
     }
 
     /// Serves one connection until it ends. Failed logins count against the address `from`.
@@ -127,8 +151,10 @@ impl Dashboard {
             StatusCode::NO_CONTENT.into_response()
         } else if path == "/session" {
             Json(json!({ "flags": *self.flags })).into_response()
-        } else if path.starts_with("/socket/v1/") {
-            socket::accept(self.cluster.clone(), session, request).into_response()
+        } else if path == "/catalog" || path == "/imports" || path.starts_with("/imports/") {
+            self.imports.answer(&self.cluster, session.user, request).await.into_response()
+        } else if path.starts_with("/socket/v1/") || path.starts_with("/socket/guests/") {
+            streams::accept(self.cluster.clone(), session, request).into_response()
         } else if path.starts_with("/v1/") {
             // Nodes must not learn the secrets of the session, or cookies of other programs on this host.
             let headers = std::mem::take(request.headers_mut());

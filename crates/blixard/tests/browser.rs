@@ -17,9 +17,18 @@ use program::dashboard::Browser;
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
-const PAGES: [(&str, &str); 15] = [
+const PAGES: [(&str, &str); 24] = [
     ("nodes", "site=office"),
-    ("nodes/1", "Network"),
+    ("nodes/1", "If this host is lost"),
+    ("vms/web/disks", "no CD drives"),
+    ("vms/web/snapshots", "No snapshots"),
+    ("vms/web/backups", "need a target"),
+    ("vms/web/network", "web.internal"),
+    ("volumes", "No volumes"),
+    ("backups", "need a target"),
+    ("lans", "No LANs"),
+    ("tasks", "In progress"),
+    ("logs", "became the leader"),
     ("vms", "running"),
     ("vms/web", "Latest events"),
     ("vms/web/log", "blixard-guest: ready"),
@@ -74,7 +83,7 @@ fn run(env: &TestEnv, node: &Node, line: &str) -> String {
 
 fn go(browser: &Browser, page: &str, text: &str) {
     browser.evaluate(&format!("location.hash = '#/{page}'")).unwrap();
-    let title = page.split('/').nth(1).unwrap_or_default();
+    let title = page.strip_prefix("vms/").map_or("", |_| "web");
     browser.until(page, || {
         let section = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
         let is_shown = format!("#/{page}").starts_with(section.as_str().unwrap()) && browser.text("h1").contains(title);
@@ -130,8 +139,8 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     run(&env, &first, &format!("cluster grant {key} --role viewer"));
     let browser = Browser::open(&run(&friend, &first, "ui --node 1"));
     go(&browser, "vms/web/console", "needs the role operator");
-    browser.press("[aria-label='Stop web']");
-    browser.sees("#notices", "needs the role operator");
+    browser.sees(".user", "viewer");
+    browser.sees("header [aria-disabled=true]", "StopEditMove");
 
     run(&env, &first, &format!("cluster grant {key} --role operator"));
     go(&browser, "transfers", "Set limits");
@@ -163,4 +172,25 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
         Ok(text) if text.as_str().unwrap().contains("blixard ui --node 1") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+}
+
+#[test]
+fn a_login_that_has_ended_says_so() {
+    let (env, friend) = (TestEnv::new(), TestEnv::new());
+    let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
+    let key = friend.run(&["client", "id", "-o", "name"]).ends_with(0).stdout.trim().to_owned();
+    run(&env, &node, &format!("cluster grant {key} --role operator"));
+    let browser = Browser::open(&run(&friend, &node, "ui --node 1"));
+
+    // A node must not fetch any URL for an operator.
+    go(&browser, "images", "no images yet");
+    browser.press("header .primary");
+    browser.click("A URL…");
+    browser.fill("url", "http://127.0.0.1:1/disk.raw");
+    browser.click("Add");
+    browser.sees("dialog [role=alert]", "only for the role admin");
+
+    run(&env, &node, &format!("cluster revoke {key}"));
+    browser.sees("h1", "Your login has ended");
+    browser.sees("main", "blixard ui --node 1");
 }

@@ -2,7 +2,7 @@
 //!
 //! The folder contains `vmlinuz` (the distribution's kernel), `initrd.gz` (busybox, drivers and a few scripts),
 //! `disk.qcow2` (both, with a boot loader), `disk-gfxterm.qcow2` (the same, with a graphical terminal),
-//! `initrd-login.gz` (with an ssh server) and `guest.json` (a record of the sources).
+//! `initrd-login.gz` and `disk-login.qcow2` (with an ssh server), and `guest.json` (a record of the sources).
 //! Packages are downloaded and unpacked, never installed. Nothing is built when the same recipe has made the
 //! existing files.
 //!
@@ -49,6 +49,7 @@ pub(crate) const INITRD: &str = "initrd.gz";
 pub(crate) const LOGIN_INITRD: &str = "initrd-login.gz";
 const DISK: &str = "disk.qcow2";
 const GRAPHICAL_DISK: &str = "disk-gfxterm.qcow2";
+const LOGIN_DISK: &str = "disk-login.qcow2";
 
 /// Sources that determine the output. A change in one of them makes the existing files stale.
 const RECIPE: &[&str] = &[
@@ -161,13 +162,17 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     publish(folder, INITRD, &initrd)?;
     // The kernel unpacks the second archive over the first.
     let login = gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
-    publish(folder, LOGIN_INITRD, &[&initrd[..], &login].concat())?;
-    for (name, terminal) in [(DISK, disk::Terminal::Serial), (GRAPHICAL_DISK, disk::Terminal::Graphical)] {
-        disk::make(&packages.root, &image, &initrd, terminal, &folder.join(name))
+    let login = [&initrd[..], &login].concat();
+    publish(folder, LOGIN_INITRD, &login)?;
+    let (serial, graphical) = (disk::Terminal::Serial, disk::Terminal::Graphical);
+    for (name, initrd, terminal) in
+        [(DISK, &initrd, serial), (GRAPHICAL_DISK, &initrd, graphical), (LOGIN_DISK, &login, serial)]
+    {
+        disk::make(&packages.root, &image, initrd, terminal, &folder.join(name))
             .with_context(|| format!("build {name}"))?;
     }
     let mut outputs = Vec::new();
-    for name in [KERNEL, INITRD, LOGIN_INITRD, DISK, GRAPHICAL_DISK] {
+    for name in [KERNEL, INITRD, LOGIN_INITRD, DISK, GRAPHICAL_DISK, LOGIN_DISK] {
         outputs.push(Output { name: name.to_owned(), bytes: fs::metadata(folder.join(name))?.len() });
     }
     let record = Record {

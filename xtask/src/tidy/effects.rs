@@ -76,6 +76,7 @@ const EFFECTS: &[Effect] = &[
             "crates/blixard-router/src/",
             "crates/blixard-node/src/logs/journal.rs",
             "crates/blixard/src/cli/vm/ssh.rs",
+            "crates/blixard/src/cli/top/child.rs",
             "crates/blixard/src/cli/ui.rs",
         ],
         advice: "only hypervisor and router start other programs, a node journalctl, and the command line ssh and a browser",

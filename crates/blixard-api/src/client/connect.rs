@@ -271,6 +271,7 @@ mod tests {
     /// Returns a cluster with one node.
     fn cluster(node: PeerAddress) -> ClusterView {
         let node = NodeView {
+            name: None,
             id: NodeId(2),
             endpoint_id: node.endpoint,
             addresses: node.addresses,

@@ -55,6 +55,14 @@ impl LocalApi {
         self.upgrade(client, upgrade_request(&format!("/v1/vms/{name}/screen"), TUNNEL_UPGRADE)?).await
     }
 
+    /// Connects to a TCP port of a guest.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn tunnel_to_port(&self, client: EndpointId, name: &VmName, port: u16) -> Result<Tunnel, ClientError> {
+        self.upgrade(client, upgrade_request(&format!("/v1/vms/{name}/tunnel?port={port}"), TUNNEL_UPGRADE)?).await
+    }
+
     /// Waits until a client is revoked or gets a lower role. The caller then has to close the client's streams.
     pub async fn revoked(&self, client: EndpointId) {
         self.access.client_revoked(&client).await;

@@ -22,6 +22,11 @@ fn query(filter: &BackupFilter) -> String {
 }
 
 impl Client {
+    /// Cancels the snapshots and backups of a VM that are in progress.
+    pub async fn cancel_jobs(&self, vm: &VmName) -> Result<(), ClientError> {
+        self.call(Method::DELETE, &format!("/v1/vms/{vm}/jobs"), None::<&()>).await
+    }
+
     /// Returns the snapshots and jobs of a VM.
     pub async fn points(&self, vm: &VmName) -> Result<PointsView, ClientError> {
         self.get(&format!("/v1/vms/{vm}/points")).await

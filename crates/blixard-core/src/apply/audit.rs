@@ -142,6 +142,7 @@ impl State {
             }
             Change::DefineLan(lan) => (AuditOperation::ChangeSettings, format!("network {} {lan}", lan.name)),
             Change::DeleteLan(name) => (AuditOperation::ChangeSettings, format!("delete network {name}")),
+            Change::CancelJobs(id) => (AuditOperation::ChangeSettings, format!("cancel jobs vm={}", vm(id))),
             Change::ConnectClient { node, .. } => (AuditOperation::ChangeSettings, format!("connect node={node}")),
             Change::Move(change) if matches!(command.by, Actor::Client(_)) => {
                 (AuditOperation::ChangeSettings, self.move_object(change)?)
@@ -173,6 +174,7 @@ impl State {
             | Change::Availability(_)
             | Change::Move(_)
             | Change::ReportNetworks { .. }
+            | Change::ReportHostName { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

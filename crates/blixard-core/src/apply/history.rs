@@ -133,6 +133,8 @@ impl State {
             | Change::DeleteLan(_)
             | Change::ReportNetworks { .. }
             | Change::ConnectClient { .. }
+            | Change::ReportHostName { .. }
+            | Change::CancelJobs(_)
             | Change::RaiseLevel { .. } => Vec::new(),
         }
     }

@@ -9,6 +9,13 @@ use crate::{
 };
 
 impl State {
+    pub(super) fn name_host(&mut self, node: NodeId, name: &str) -> Outcome {
+        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        crate::limits::at_most("bytes in the name of a host", name.len(), crate::limits::HOST_NAME_BYTES_MAX)?;
+        self.host_names.insert(node, name.to_owned());
+        Ok(Answer::Done)
+    }
+
     /// Checks that the cluster would admit a node at the time `at` with the token that it presents.
     ///
     /// # Errors
@@ -79,6 +86,7 @@ impl State {
         }
         self.removed.push_back(endpoint);
         self.remove_moves_of(id);
+        self.host_names.remove(&id);
         self.remove_storage_of(id);
         self.detach_vms_of(id);
         self.remove_copies_of(id);

@@ -138,6 +138,32 @@ impl State {
         Ok(Answer::Done)
     }
 
+    pub(super) fn cancel_points(&mut self, id: VmId, at: UnixMs) -> Outcome {
+        let name = &self.vms.get(&id).ok_or(Rejection::UnknownVm)?.name;
+        let can_end = |task: &JobTask| task.is_backup() || matches!(task, JobTask::Snapshot(_));
+        let jobs = Vec::from_iter(self.points_of(id).jobs.iter().filter(|job| can_end(&job.task)).cloned());
+        if jobs.is_empty() {
+            return impossible(format!("VM {name} has no snapshot or backup in progress"));
+        }
+
+        let (points, reason) = (self.points.vms.entry(id).or_default(), "it was cancelled");
+        points.cancel(can_end, reason);
+        for Job { id, task, .. } in jobs {
+            match task {
+                // Its node may have stored a part of it, or all.
+                JobTask::Snapshot(_) => {
+                    points.jobs.push(Job::new(PointId(id.0.map(|byte| !byte)), JobTask::DeleteSnapshot(id)));
+                }
+                // Without a failure, the schedule would repeat it at once.
+                JobTask::ScheduledBackup(_) => {
+                    points.backup_failure = Some(BackupFailure { at, reason: reason.to_owned() });
+                }
+                _ => {}
+            }
+        }
+        Ok(Answer::Done)
+    }
+
     /// Keeps a VM off. It counts as started from now on, because its disk will have the data of a guest.
     fn hold_for_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };

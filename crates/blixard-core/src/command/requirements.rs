@@ -62,6 +62,8 @@ impl Change {
             | Self::DeleteLan(_)
             | Self::ReportNetworks { .. }
             | Self::ConnectClient { .. }
+            | Self::ReportHostName { .. }
+            | Self::CancelJobs(_)
             | Self::Move(_)
             | Self::ReportLogin { .. } => FeatureLevel::THIRD,
         }
@@ -104,6 +106,7 @@ impl Change {
             | Self::FailOver(_)
             | Self::ConnectClient { .. }
             | Self::Move(MoveChange::Begin(..) | MoveChange::Step(.., MoveStep::Cancel(_)) | MoveChange::Suspend(_))
+            | Self::CancelJobs(_)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::InitCluster { .. }
             | Self::AdmitNode { .. }
@@ -130,6 +133,7 @@ impl Change {
             | Self::ReportStorage { .. }
             | Self::Availability(_)
             | Self::ReportNetworks { .. }
+            | Self::ReportHostName { .. }
             | Self::Move(_)
             | Self::RaiseLevel { .. } => None,
         }

@@ -376,14 +376,14 @@ fn each_change_requires_its_role() {
     let operator = [
         &operator[..],
         &["AddImageWithMode", "ChangeVm", "DefineVm", "DeleteVmAt", "AddJob", "DefineVmFrom"],
-        &["DefineVolume", "DeleteVolume", "FailOver", "ConnectClient", "Move"],
+        &["DefineVolume", "DeleteVolume", "FailOver", "ConnectClient", "Move", "CancelJobs"],
     ]
     .concat();
     let nodes_only = [
         &rare[..],
         &reported,
         &["RaiseLevel", "ReportGuest", "ReportDelivery", "ReportDisk", "ReportVmDisk", "EndJob"],
-        &["SetReplicas", "ReportStorage", "Availability", "ReportNetworks"],
+        &["SetReplicas", "ReportStorage", "Availability", "ReportNetworks", "ReportHostName"],
     ]
     .concat();
     let mut runner = TestRunner::deterministic();

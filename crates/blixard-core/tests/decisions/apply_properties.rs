@@ -172,7 +172,7 @@ proptest! {
                 | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
                 | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
-                | Change::ReportNetworks { .. } => false,
+                | Change::ReportHostName { .. } | Change::ReportNetworks { .. } => false,
                 Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),

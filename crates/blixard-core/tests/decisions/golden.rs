@@ -184,6 +184,8 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         crate::network::offer(member, &["private", "lan"]),
         Change::ConnectClient { node: member, session: 7 },
         crate::moves::begin(id, 1, 2, true),
+        Change::ReportHostName { node: member, name: "attic".to_owned() },
+        Change::CancelJobs(crate::generator::vm_id(1)),
     ];
     all.into_iter().map(|change| (file_of(&change), change)).collect()
 }
@@ -256,6 +258,8 @@ fn file_of(change: &Change) -> &'static str {
         Change::ReportNetworks { .. } => "report_networks",
         Change::ConnectClient { .. } => "connect_client",
         Change::Move(_) => "move",
+        Change::ReportHostName { .. } => "report_host_name",
+        Change::CancelJobs(_) => "cancel_jobs",
     }
 }
 

@@ -322,3 +322,18 @@ fn only_an_admin_deletes_backups() {
     let change = |task| Change::AddJob { id: vm_id(1), job: Job::new(id(1), task) };
     assert_eq!(change(JobTask::DeleteBackup(nas(), id(2))).least_role(), Some(blixard_core::ClientRole::Admin));
 }
+
+#[test]
+fn a_cancelled_snapshot_is_deleted_and_a_late_report_is_refused() {
+    let mut cluster = Cluster::new();
+    assert!(refusal(cluster.ask(Change::CancelJobs(vm_id(1)))).contains("no snapshot or backup in progress"));
+    cluster.add(1, snapshot("slow")).unwrap();
+    cluster.add(2, JobTask::Backup(nas())).unwrap();
+    cluster.ask(Change::CancelJobs(vm_id(1))).unwrap();
+    cluster.report(1, Change::EndJob { id: vm_id(1), node: NODE, job: id(1), result: made(1, 1) }).unwrap_err();
+
+    let points = cluster.0.points_of(vm_id(1));
+    assert_eq!(Vec::from_iter(points.jobs.iter().map(|job| &job.task)), [&JobTask::DeleteSnapshot(id(1))]);
+    assert_eq!(Vec::from_iter(points.ended.iter().map(|job| job.failure.as_deref())), [Some("it was cancelled"); 2]);
+    assert!(points.snapshots.is_empty());
+}

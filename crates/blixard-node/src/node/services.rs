@@ -88,6 +88,7 @@ impl Services {
         data: Arc<DataDir>,
         core: CoreServices,
         logs: Logs,
+        tools: Option<blixard_ui::ImageTools>,
     ) -> anyhow::Result<Self> {
         let CoreServices { transport, raft, images, documents, metrics, .. } = core.clone();
         let running_max = config.transfers.running_max;
@@ -155,7 +156,7 @@ impl Services {
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
         let (signals, history) = (Signals::new(), History::new(&data.join(HISTORY_DIR)));
         let notifier = Notifier::new(config.id, raft.clone());
-        let dashboard = Dashboard::open(&config.ui, &data.join(CERTIFICATE_FILE), config.id).await?;
+        let dashboard = Dashboard::open(&config.ui, &data.join(CERTIFICATE_FILE), config.id, tools).await?;
         let server = Server::new(ApiServices {
             me: config.id,
             raft,
@@ -262,6 +263,7 @@ impl Services {
         tasks.keep("replicas", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run()));
         tasks.keep("moves", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run_moves()));
         tasks.keep("hypervisor", self, |s| s.replicas.report_hypervisor());
+        tasks.keep("host name", self, |s| super::host_name::report(s.core.raft.clone(), s.config.id));
         if let Some(dashboard) = &self.dashboard {
             let state = (dashboard.clone(), self.server.local(), self.config.id);
             tasks.keep("dashboard", &state, |(dashboard, api, node)| dashboard.run(api, node));

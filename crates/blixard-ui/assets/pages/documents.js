@@ -1,30 +1,30 @@
 // Documents and their keys.
+// @ts-nocheck
 
-import { command, confirmButton, field, notify, openForm, textField } from "../actions.js";
-import { call, path, send } from "../api.js";
+import { button, command, confirmButton, field, notify, openForm, textField } from "../actions.js";
+import { request, send, url } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, quote, sentence } from "../format.js";
 import { changesOf, resource, stream } from "../state.js";
-import { card, header, loaded, moment, nodeLink, table } from "../widgets.js";
-
-const valuePath = (name, key) => path`/v1/documents/${name}/value?key=${key}`;
+import { table } from "../table.js";
+import { card, header, loaded, moment, nodeLink } from "../widgets.js";
 
 function openCreateForm() {
   const plan = ({ name }) => ({
     command: command("doc", "create", name || "NAME"),
-    run: () => call("PUT", path`/v1/documents/${name}`),
+    run: () => request("PUT /v1/documents/{document}", { document: name }),
     done: `Document ${name} exists.`,
   });
   openForm({ title: "Create a document", fields: field("Name", "name", { required: true }), submit: "Create", plan });
 }
 
 export function documentsPage(signal) {
-  const documents = resource("/v1/documents", signal, { follows: changesOf("documents") });
+  const documents = resource(() => request("GET /v1/documents"), signal, { follows: changesOf("documents") });
   const origin = ({ origin }) => (origin ? `another cluster${origin.write ? "" : ", read-only"}` : "this cluster");
   const list = table({
     name: "documents",
     key: (item) => item.name,
-    empty: "No documents.",
+    empty: () => "No documents.",
     columns: [
       ["Name", (item) => item.name, (item) => h("a.name", { href: `#/documents/${item.name}` }, item.name)],
       ["Keys", (item) => item.keys],
@@ -33,7 +33,11 @@ export function documentsPage(signal) {
     ],
   });
   return () => [
-    header("Documents", command("doc", "list"), h("button.primary", { onclick: openCreateForm }, "Create document")),
+    header(
+      "Documents",
+      command("doc", "list"),
+      button("Create document", openCreateForm, { kind: "primary", picture: "add" }),
+    ),
     card(null, loaded(documents, list)),
   ];
 }
@@ -51,7 +55,7 @@ function openValueForm(name, key, text) {
       const value = text.includes("\r\n") ? values.value.replaceAll(/\r?\n/g, "\r\n") : values.value;
       return {
         command: `printf %s ${quote(value)} | ${command("doc", "set", name, values.key || "KEY", "-")}`,
-        run: () => call("PUT", valuePath(name, values.key), value),
+        run: () => request("PUT /v1/documents/{document}/value", { document: name, key: values.key }, value),
         done: `Key ${values.key} is saved.`,
       };
     },
@@ -60,7 +64,9 @@ function openValueForm(name, key, text) {
 
 async function edit(name, key) {
   try {
-    const content = await (await send("GET", valuePath(name, key))).arrayBuffer();
+    const content = await (
+      await send("GET", url("GET /v1/documents/{document}/value", { document: name, key }))
+    ).arrayBuffer();
     const text = new TextDecoder("utf-8", { ignoreBOM: true }).decode(content);
     if (/[\0\ufffd]/.test(text)) throw new Error("the value is not text: read it with the command");
     openValueForm(name, key, text);
@@ -71,24 +77,24 @@ async function edit(name, key) {
 
 export function documentPage(signal, name) {
   const add = (entries, entry) => (entry.latest ? entries.set(entry.key, entry) : entries);
-  const entries = stream(path`/v1/documents/${name}/watch`, signal, () => new Map(), add);
+  const entries = stream(url("GET /v1/documents/{document}/watch", { document: name }), signal, () => new Map(), add);
   const present = (entries) =>
     [...entries.keys()]
       .sort()
       .map((key) => entries.get(key))
       .filter((entry) => !entry.deleted);
   const buttons = ({ key }) => [
-    h("button", { "aria-label": `Edit ${key}`, onclick: () => edit(name, key) }, "Edit"),
+    button("Edit", () => edit(name, key), { subject: key }),
     confirmButton("Delete", key, "This deletes the key on all nodes. It cannot be undone.", {
       command: command("doc", "delete", name, key),
-      run: () => call("DELETE", valuePath(name, key)),
+      run: () => request("DELETE /v1/documents/{document}/value", { document: name, key }),
       done: `Key ${key} is deleted.`,
     }),
   ];
   const list = table({
     name: "keys",
     key: (entry) => entry.key,
-    empty: "The document has no keys.",
+    empty: () => "The document has no keys.",
     hasFilter: true,
     columns: [
       ["Key", (entry) => entry.key, (entry) => h("span.name", entry.key)],
@@ -98,9 +104,9 @@ export function documentPage(signal, name) {
       ["Actions", null, buttons],
     ],
   });
-  const addKey = h("button.primary", { onclick: () => openValueForm(name, "", "") }, "Add key");
+  const addKey = () => button("Add key", () => openValueForm(name, "", ""), { kind: "primary", picture: "add" });
   return () => [
-    header(`Document ${name}`, command("doc", "ls", name), addKey),
+    header(`Document ${name}`, command("doc", "ls", name), addKey()),
     card(
       null,
       loaded(entries, (entries) => list(present(entries))),

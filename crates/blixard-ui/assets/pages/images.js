@@ -1,77 +1,128 @@
 // Images and their copies.
 
-import { checkbox, choice, command, confirmButton, openForm } from "../actions.js";
-import { call, path } from "../api.js";
+import { button, choice, command, confirmButton, openForm } from "../actions.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
-import { nodes, resource, state } from "../state.js";
-import { card, header, joined, loaded, moment, table, vmLink } from "../widgets.js";
+import { imports, openImportForm } from "../imports.js";
+import { hostName, resource, state } from "../state.js";
+import { table } from "../table.js";
+import { openCreateForm } from "../vm/form.js";
+import { until } from "../vm/work.js";
+import { card, header, hint, hostChoices, loaded, moment, nothingYet, progress, someVms } from "../widgets.js";
 
-/** Most VMs that a row names. */
-const NAMES_MAX = 3;
+/** @typedef {Api["ImageView"]} Image */
 
-function copies(image) {
-  const copy = (node, tone, note) => h("a.badge", { class: tone, href: `#/nodes/${node}` }, `node ${node}${note}`);
-  const held = (node) =>
-    image.unreachable.includes(node) ? copy(node, "bad", ", unreachable") : copy(node, "good", "");
-  const coming = image.wanted.filter((node) => !image.holders.includes(node));
+/** @param {Image} image */
+function copies({ holders, wanted, unreachable }) {
+  /** @type {(node: number, tone: string, note: string) => Content} */
+  const copy = (node, tone, note) => h("a.badge", { class: tone, href: `#/nodes/${node}` }, hostName(node) + note);
   return h(
     "span.tags",
-    image.holders.map(held),
-    coming.map((node) => copy(node, "warn", ", fetching")),
+    holders.map((node) => (unreachable?.includes(node) ? copy(node, "bad", ", unreachable") : copy(node, "good", ""))),
+    wanted.map((node) => !holders.includes(node) && copy(node, "warn", ", fetching")),
   );
 }
 
+/** @type {(name: string, node: number, say: (content: Content) => void) => Promise<void>} */
+async function verify(name, node, say) {
+  await request("POST /v1/images/{name}/verify", { name, node });
+  const { state, failure } = await until(async () => {
+    const now = await request("GET /v1/images/{name}/verify", { name, node });
+    say(progress("reading", now.bytes_done, now.bytes_total));
+    return now.state !== "running" && now;
+  });
+  if (state !== "sound") throw new Error(failure ?? "the copy is damaged; its host fetches the damaged parts again");
+}
+
+/** @param {Image} image */
 function openCopyForm({ name, holders }) {
-  const options = nodes().map(({ id }) => [id, `node ${id}${holders.includes(id) ? " (has a copy)" : ""}`]);
-  openForm({
-    title: `Copy ${name} to a node`,
-    fields: [
-      choice("Node", "node", options, nodes().find(({ id }) => !holders.includes(id))?.id),
-      checkbox("Pin it, so that it is never evicted", "pin", false),
+  /** Text, requests and result of each verb. @type {Record<string, [string, (node: number, say: (content: Content) => void) => Promise<unknown>, string]>} */
+  const verbs = {
+    fetch: ["Copy it there", (node) => request("POST /v1/images/{name}/fetch", { name, node }), "gets"],
+    pin: [
+      "Copy it there, and never evict it",
+      (node) => request("POST /v1/images/{name}/pin", { name, node }),
+      "keeps",
     ],
-    submit: "Copy",
-    plan({ node, pin }) {
-      const verb = pin ? "pin" : "fetch";
-      const run = () => call("POST", path`/v1/images/${name}/${verb}?node=${node}`);
-      return { command: command("image", verb, name, "--node", node), run, done: `Node ${node} gets image ${name}.` };
-    },
+    unpin: ["Allow its eviction again", (node) => request("POST /v1/images/{name}/unpin", { name, node }), "may evict"],
+    verify: ["Verify its copy", (node, say) => verify(name, node, say), "has a sound copy of"],
+  };
+  openForm({
+    title: `Copies of ${name}`,
+    fields: [
+      choice("Host", "node", hostChoices(), hostChoices(({ id }) => !holders.includes(id))[0]?.[0]),
+      choice(
+        "Action",
+        "verb",
+        Object.entries(verbs).map(([verb, [text]]) => [verb, text]),
+      ),
+    ],
+    submit: "Apply",
+    plan: ({ node, verb }) => ({
+      command: command("image", verb, name, "--node", node),
+      run: (say) => verbs[verb][1](Number(node), say),
+      done: `Host ${hostName(Number(node))} ${verbs[verb][2]} image ${name}.`,
+    }),
   });
 }
 
+/** @param {Image} image */
 const buttons = (image) => [
-  h("button", { "aria-label": `Copy ${image.name} to a node`, onclick: () => openCopyForm(image) }, "Copy"),
-  confirmButton("Delete", image.name, "This deletes the image from all nodes. It cannot be undone.", {
+  button("Create VM", () => openCreateForm(image.name), { subject: `from ${image.name}` }),
+  button("Copies", () => openCopyForm(image), { subject: `of ${image.name}` }),
+  confirmButton("Delete", image.name, "This deletes the image from all hosts. It cannot be undone.", {
     command: command("image", "delete", image.name),
-    run: () => call("DELETE", path`/v1/images/${image.name}`),
+    run: () => request("DELETE /v1/images/{name}", { name: image.name }),
     done: `Image ${image.name} is deleted.`,
   }),
 ];
 
+/** @param {boolean} isMain */
+export const importButton = (isMain) =>
+  button("Add image", openImportForm, { kind: isMain && "primary", picture: "add", title: command("image", "search") });
+
+/** @type {Page} */
 export function imagesPage(signal) {
-  const images = resource("/v1/images", signal, { on: /^(image |node |vm (created|deleted))/ });
-  const users = ({ used_by: vms }) => (vms.length > NAMES_MAX ? count(vms.length, "VM") : joined(vms.map(vmLink)));
+  const images = resource(() => request("GET /v1/images"), signal, { on: /^(image |node |vm (created|deleted))/ });
   const list = table({
     name: "images",
-    key: (image) => image.id,
-    empty: ["The cluster has no images yet. Add one with ", h("code", command("image", "import", "debian")), "."],
+    key: (/** @type {Image} */ image) => image.id,
+    empty: () =>
+      nothingYet(
+        "image",
+        "The cluster has no images yet. Take one from the catalog, a URL or a file.",
+        importButton(false),
+      ),
     hasFilter: true,
+    order: "Name",
     columns: [
-      ["Name", (image) => image.name, (image) => h("span.name", image.name)],
-      ["Kind", (image) => image.kind],
+      [
+        "Name",
+        (image) => image.name,
+        (image) => [h("span.name", image.name), hint(image.boot_mode?.cdrom ? "CD" : image.kind)],
+      ],
       ["Size", (image) => image.bytes, (image) => h("span.whole", bytes(image.bytes))],
       ["Copies", (image) => image.holders.length, copies],
-      ["Used by", (image) => image.used_by.length, users],
+      ["Used by", (image) => image.used_by.length, (image) => someVms(image.used_by)],
       ["Added", (image) => image.added_at, (image) => moment(image.added_at)],
       ["Actions", null, buttons],
     ],
   });
   return () => {
-    const wanted = state.cluster.value?.settings.copies;
+    const [wanted, running] = [
+      state.cluster.value?.settings.copies,
+      imports.value?.filter(({ status }) => !status.failure) ?? [],
+    ];
     return [
-      header("Images", command("image", "list")),
+      header("Images", command("image", "list"), importButton(true)),
+      running.length > 0 &&
+        card(
+          "On their way",
+          running.map(({ name, status }) => progress(`${name}: ${status.step}`, status.bytes_done, status.bytes_total)),
+        ),
       card(null, loaded(images, list)),
-      wanted && h("p.hint", `The cluster keeps each image on ${count(wanted, "node")}, if it has as many.`),
+      wanted && h("p.hint", `The cluster keeps each image on ${count(wanted, "host")}, if it has as many.`),
     ];
   };
 }

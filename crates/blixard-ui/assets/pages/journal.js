@@ -1,10 +1,13 @@
 // Events and the audit log.
+// @ts-nocheck
 
 import { command } from "../actions.js";
+import { url } from "../api.js";
 import { h } from "../dom.js";
 import { sentence, time } from "../format.js";
 import { ENTRIES_MAX, prepend, state, stream } from "../state.js";
-import { badge, card, header, loaded, moment, table } from "../widgets.js";
+import { table } from "../table.js";
+import { badge, card, header, loaded, moment } from "../widgets.js";
 
 const TIME = ["Time", (entry) => time(entry.at), (entry) => moment(entry.at)];
 
@@ -12,7 +15,7 @@ export function eventsPage() {
   const list = table({
     name: "events",
     key: (event) => event.number,
-    empty: "No events.",
+    empty: () => "No events.",
     hasFilter: true,
     columns: [
       TIME,
@@ -25,12 +28,12 @@ export function eventsPage() {
 }
 
 export function auditPage(signal) {
-  const entries = stream(`/v1/audit/watch?last=${ENTRIES_MAX}`, signal, () => [], prepend);
+  const entries = stream(url("GET /v1/audit/watch", { last: ENTRIES_MAX }), signal, () => [], prepend);
   const outcome = (entry) => (entry.rejection === null ? "done" : "rejected");
   const list = table({
     name: "writes",
     key: (entry) => entry.number,
-    empty: "No writes.",
+    empty: () => "No writes.",
     hasFilter: true,
     columns: [
       TIME,

@@ -1,11 +1,13 @@
 // Map of the nodes and the paths between them.
+// @ts-nocheck
 
 import { command, flag } from "../actions.js";
-import { get, path } from "../api.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, rate, roundTrip } from "../format.js";
-import { changesOf, nodes, redraw, resource, state } from "../state.js";
-import { card, header, loaded, nodeLink, table } from "../widgets.js";
+import { changesOf, hostName, nodes, redraw, resource, state } from "../state.js";
+import { table } from "../table.js";
+import { card, header, loaded, nodeLink } from "../widgets.js";
 
 /** Most nodes whose paths are shown together. Of a larger cluster, the map shows those of one node. */
 const MESH_NODES_MAX = 8;
@@ -71,7 +73,7 @@ function map(rows, selected, select) {
     return h(
       "g.node",
       { key: node.id, class: node.state, transform: `translate(${x} ${y})`, onclick, onkeydown, ...button },
-      h("title", `Node ${node.id}, ${node.state}`),
+      h("title", `${hostName(node.id)}, ${node.state}`),
       h("circle", { r: radius }),
       h("text", { "font-size": Math.max(10, radius * 0.7) }, node.id),
       places.size <= 2 * MESH_NODES_MAX &&
@@ -97,7 +99,7 @@ export function networkPage(signal) {
   const reachable = () => nodes().flatMap((node) => (node.state === "unreachable" ? [] : node.id));
   async function load() {
     const asked = selected === null ? reachable() : [selected];
-    const peersOf = async (from) => (await get(path`/v1/peers?node=${from}`)).map((peer) => ({ from, ...peer }));
+    const peersOf = async (from) => (await request("GET /v1/peers", { node: from })).map((peer) => ({ from, ...peer }));
     const answers = await Promise.allSettled(asked.map(peersOf));
     if (answers.length > 0 && answers.every(({ reason }) => reason)) throw answers[0].reason;
     return answers.flatMap(({ value }) => value ?? []);
@@ -114,7 +116,7 @@ export function networkPage(signal) {
   const list = table({
     name: "paths",
     key: (row) => `${row.from} ${row.node}`,
-    empty: "There are no paths to other nodes.",
+    empty: () => "There are no paths to other nodes.",
     columns: [
       ["From", (row) => row.from, (row) => nodeLink(row.from)],
       ["To", (row) => row.node, (row) => nodeLink(row.node)],
@@ -133,8 +135,8 @@ export function networkPage(signal) {
     if (!paths) select(null);
     return [
       card(null, h("p.hint", "Select a node to see only its paths."), map(paths.value ?? [], selected, select)),
-      card(selected === null ? "Paths" : `Paths of node ${selected}`, loaded(paths, list)),
+      card(selected === null ? "Paths" : `Paths of ${hostName(selected)}`, loaded(paths, list)),
     ];
   }
-  return () => [header("Network", command("peer", "list", flag("--node", selected))), loaded(state.cluster, content)];
+  return () => [header("Paths", command("peer", "list", flag("--node", selected))), loaded(state.cluster, content)];
 }

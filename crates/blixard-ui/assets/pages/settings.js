@@ -1,14 +1,15 @@
-// Settings of the cluster, its join tokens, and the theme of this browser.
+// Settings of the cluster, its join tokens and recipients, and the theme of this browser.
+// @ts-nocheck
 
-import { choice, command, commandLine, confirmButton, field, openForm } from "../actions.js";
-import { call, get, path } from "../api.js";
+import { button, choice, command, confirmButton, field, openForm } from "../actions.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
-import { resource, state } from "../state.js";
-import { badge, card, facts, header, loaded, moment, table } from "../widgets.js";
-
-const HOUR_MS = 3_600_000;
-const LIFETIMES_MS = { "1h": HOUR_MS, "24h": 24 * HOUR_MS, "7d": 168 * HOUR_MS };
+import { may, resource, state } from "../state.js";
+import { table } from "../table.js";
+import { badge, card, facts, header, loaded, moment } from "../widgets.js";
+import { joinButton } from "./host.js";
+import { recipientsCard } from "./notifications.js";
 
 /** Describes the value of a setting with a button that changes it. `words` begin the command. */
 function setting(name, value, input, words) {
@@ -16,14 +17,18 @@ function setting(name, value, input, words) {
     command: command(words, values[name]),
     async run() {
       // The request replaces all settings, so the others must be current.
-      const { settings } = await get("/v1/cluster");
-      await call("PUT", "/v1/cluster/settings", { ...settings, [name]: Number(values[name]) });
+      const { settings } = await request("GET /v1/cluster");
+      await request("PUT /v1/cluster/settings", {}, { ...settings, [name]: Number(values[name]) });
     },
     done: `The number of ${name} is ${values[name]}.`,
   });
   const title = `Change the number of ${name}`;
   const onclick = () => openForm({ title, fields: input, submit: "Save", plan });
-  return h("div.toolbar", count(value, "node"), h("button", { "aria-label": title, onclick }, "Change"));
+  return h(
+    "div.toolbar",
+    count(value, "node"),
+    button("Change", onclick, { subject: `the number of ${name}`, role: "admin" }),
+  );
 }
 
 function settings({ cluster_id: id, settings: { voters, copies } }) {
@@ -44,29 +49,11 @@ function settings({ cluster_id: id, settings: { voters, copies } }) {
   });
 }
 
-function openTokenForm() {
-  openForm({
-    title: "Create a join token",
-    fields: [
-      choice("Valid for", "ttl", Object.keys(LIFETIMES_MS)),
-      field("Nodes that may join", "uses", { type: "number", min: 1, value: 1, required: true }),
-    ],
-    submit: "Create",
-    plan: ({ ttl, uses }) => ({
-      command: command("cluster", "token", "create", "--ttl", ttl, "--uses", uses),
-      run: () => call("POST", "/v1/tokens", { ttl_ms: LIFETIMES_MS[ttl], uses: Number(uses) }),
-      result: ({ ticket }) => [
-        h("p", "Run this on the new host. The ticket cannot be shown again."),
-        commandLine(`blixard node --join ${ticket}`),
-      ],
-    }),
-  });
-}
-
 const revokeButton = ({ id }) =>
   confirmButton("Revoke", `token ${id}`, "No further node can join with it.", {
     command: command("cluster", "token", "revoke", id),
-    run: () => call("DELETE", path`/v1/tokens/${id}`),
+    run: () => request("DELETE /v1/tokens/{token}", { token: id }),
+    role: "admin",
     done: "The token is revoked.",
   });
 
@@ -77,11 +64,12 @@ function themeChoice() {
 }
 
 export function settingsPage(signal) {
-  const tokens = resource("/v1/tokens", signal, { on: /^(token |node joined)/ });
+  const recipients = recipientsCard(signal);
+  const tokens = resource(() => request("GET /v1/tokens"), signal, { on: /^(token |node joined)/ });
   const list = table({
     name: "join tokens",
     key: (token) => token.id,
-    empty: "No join tokens.",
+    empty: () => "No join tokens.",
     columns: [
       ["Token", (token) => token.id, (token) => h("code", token.id)],
       ["State", (token) => token.state, (token) => badge(token.state)],
@@ -91,12 +79,8 @@ export function settingsPage(signal) {
     ],
   });
   return () => [
-    header(
-      "Settings",
-      command("cluster", "status"),
-      h("button.primary", { onclick: openTokenForm }, "Create join token"),
-    ),
+    header("Settings", command("cluster", "status"), joinButton()),
     h("div.columns", card("Cluster", loaded(state.cluster, settings)), card("This browser", themeChoice())),
-    card("Join tokens", loaded(tokens, list)),
+    may("admin") && [card("Join tokens", loaded(tokens, list)), recipients()],
   ];
 }

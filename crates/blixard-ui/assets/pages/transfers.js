@@ -1,11 +1,13 @@
 // Transfers of images between nodes, and their rate limits.
+// @ts-nocheck
 
-import { actionButton, choice, command, field, flag, openForm } from "../actions.js";
-import { call, get, path } from "../api.js";
+import { actionButton, button, choice, command, field, flag, openForm } from "../actions.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, bytes, count, duration, rate, sum } from "../format.js";
-import { changesOf, nodes, resource } from "../state.js";
-import { badge, card, header, joined, loaded, meter, nodeLink, table } from "../widgets.js";
+import { changesOf, resource } from "../state.js";
+import { table } from "../table.js";
+import { badge, card, header, hostChoices, joined, loaded, meter, nodeLink } from "../widgets.js";
 
 const REASONS = {
   guest: "a guest reads it",
@@ -27,24 +29,24 @@ function progress({ image, bytes_done: done, bytes_total: total, bytes_per_s: sp
 }
 
 function buttons({ image, node, state, priority }) {
-  const order = (label, done) => {
+  const order = (label, route, done) => {
     const verb = label.toLowerCase();
     return actionButton(label, `${image} to node ${node}`, {
       command: command("transfer", verb, image, "--node", node),
-      run: () => call("POST", path`/v1/transfers/${image}/${verb}?node=${node}`),
+      run: () => request(route, { name: image, node }),
       done: `The transfer of ${image} to node ${node} is ${done}.`,
     });
   };
   return [
-    ["paused", "failed"].includes(state) ? order("Resume", "resumed") : order("Pause", "paused"),
-    priority === "operator" && order("Cancel", "cancelled"),
+    ["paused", "failed"].includes(state)
+      ? order("Resume", "POST /v1/transfers/{name}/resume", "resumed")
+      : order("Pause", "POST /v1/transfers/{name}/pause", "paused"),
+    priority === "operator" && order("Cancel", "POST /v1/transfers/{name}/cancel", "cancelled"),
   ];
 }
 
 function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down }) {
-  const others = nodes()
-    .filter(({ id }) => id !== node)
-    .map(({ id }) => [id, `node ${id}`]);
+  const others = hostChoices(({ id }) => id !== node);
   openForm({
     title: `Limit the transfers of node ${node}`,
     fields: [
@@ -66,11 +68,11 @@ function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down 
         node,
       ),
       run: () =>
-        call("PUT", path`/v1/transfers/limits?node=${node}`, {
-          peer: peer ? Number(peer) : null,
-          up_bytes_per_s: parseRate(up),
-          down_bytes_per_s: parseRate(down),
-        }),
+        request(
+          "PUT /v1/transfers/limits",
+          { node },
+          { peer: peer ? Number(peer) : null, up_bytes_per_s: parseRate(up), down_bytes_per_s: parseRate(down) },
+        ),
       done: `The limits of node ${node} are set.`,
     }),
   });
@@ -78,20 +80,20 @@ function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down 
 
 /** Loads a row for each node that answers, and one for each of its peers that has limits. */
 async function loadLimits() {
-  const cluster = await get("/v1/cluster?stale=true");
+  const cluster = await request("GET /v1/cluster", { stale: true });
   const asked = cluster.nodes.filter((node) => node.state !== "unreachable");
-  const answers = await Promise.allSettled(asked.map(({ id }) => get(path`/v1/transfers/limits?node=${id}`)));
+  const answers = await Promise.allSettled(asked.map(({ id }) => request("GET /v1/transfers/limits", { node: id })));
   const ofPeers = ({ node, peers }) => peers.filter(({ peer }) => peer !== null).map((limits) => ({ node, ...limits }));
   return answers.flatMap(({ value }) => (value ? [value, ...ofPeers(value)] : []));
 }
 
 export function transfersPage(signal) {
-  const reports = resource("/v1/transfers", signal, { follows: changesOf("transfers") });
+  const reports = resource(() => request("GET /v1/transfers"), signal, { follows: changesOf("transfers") });
   const limits = resource(loadLimits, signal, { on: /^node /, follows: changesOf("limits") });
   const list = table({
     name: "transfers",
     key: (row) => `${row.node} ${row.image_id}`,
-    empty: "No image is on its way.",
+    empty: () => "No image is on its way.",
     columns: [
       ["Image", (row) => row.image, (row) => [h("span.name", row.image), h("div.hint", REASONS[row.priority])]],
       ["To", (row) => row.node, (row) => nodeLink(row.node)],
@@ -116,12 +118,11 @@ export function transfersPage(signal) {
   }
   const total = (title, value) => [title, value, (row) => bytes(value(row))];
   const limit = (title, field) => [title, (row) => row[field], (row) => (row[field] ? rate(row[field]) : NONE)];
-  const edit = (row) =>
-    h("button", { "aria-label": `Set limits of node ${row.node}`, onclick: () => openLimitForm(row) }, "Set limits");
+  const edit = (row) => button("Set limits", () => openLimitForm(row), { subject: `of node ${row.node}` });
   const limitList = table({
     name: "limits",
     key: (row) => `${row.node} ${row.peer}`,
-    empty: "No node answers.",
+    empty: () => "No node answers.",
     columns: [
       ["Node", (row) => row.node, (row) => nodeLink(row.node)],
       ["Peer", (row) => row.peer, (row) => (row.peer ? nodeLink(row.peer) : "all")],

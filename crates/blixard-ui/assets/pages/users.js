@@ -1,10 +1,12 @@
 // Clients and their roles.
+// @ts-nocheck
 
-import { choice, command, confirmButton, field, flag, openForm } from "../actions.js";
-import { call, path } from "../api.js";
+import { button, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { request } from "../api.js";
 import { h } from "../dom.js";
 import { resource } from "../state.js";
-import { card, header, loaded, moment, table } from "../widgets.js";
+import { table } from "../table.js";
+import { card, header, loaded, moment } from "../widgets.js";
 
 const ROLES = ["viewer", "operator", "admin"];
 
@@ -21,27 +23,28 @@ function openGrantForm(client) {
     submit: "Grant",
     plan: ({ id, name, role }) => ({
       command: command("cluster", "grant", id || "KEY", "--role", role, flag("--name", name)),
-      run: () => call("PUT", path`/v1/clients/${id}`, { role, name: name || null }),
+      run: () => request("PUT /v1/clients/{client}", { client: id }, { role, name: name || null }),
       done: `The user has the role ${role}.`,
     }),
   });
 }
 
 const buttons = (client) => [
-  h("button", { "aria-label": `Change ${client.name}`, onclick: () => openGrantForm(client) }, "Change"),
+  button("Change", () => openGrantForm(client), { subject: client.name, role: "admin" }),
   confirmButton("Revoke", client.name, "The key loses all rights, and its open connections end.", {
     command: command("cluster", "revoke", client.id),
-    run: () => call("DELETE", path`/v1/clients/${client.id}`),
+    run: () => request("DELETE /v1/clients/{client}", { client: client.id }),
+    role: "admin",
     done: `User ${client.name} is revoked.`,
   }),
 ];
 
 export function usersPage(signal) {
-  const clients = resource("/v1/clients", signal, { on: /^client / });
+  const clients = resource(() => request("GET /v1/clients"), signal, { on: /^client / });
   const list = table({
     name: "users",
     key: (client) => client.id,
-    empty: "No users.",
+    empty: () => "No users.",
     hasFilter: true,
     columns: [
       ["Name", (client) => client.name, (client) => h("span.name", client.name)],
@@ -52,7 +55,11 @@ export function usersPage(signal) {
     ],
   });
   return () => [
-    header("Users", command("cluster", "clients"), h("button.primary", { onclick: () => openGrantForm() }, "Add user")),
+    header(
+      "Users",
+      command("cluster", "clients"),
+      button("Add user", () => openGrantForm(), { role: "admin", kind: "primary", picture: "add" }),
+    ),
     card(null, loaded(clients, list)),
   ];
 }

@@ -1,94 +1,58 @@
-// One VM: its details, log, console and screen.
+// One VM, with its tabs.
 
 import { command } from "../actions.js";
-import { path } from "../api.js";
-import { historyCard } from "../chart.js";
+import { failureOf, url } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, labels, mebibytes, port, sentence } from "../format.js";
-import { resource, state, stream } from "../state.js";
-import { badge, card, facts, header, joined, latestEvents, loaded, meter, moment, nodeLink, tags } from "../widgets.js";
-import { consoleTab, logTab, screenTab } from "./guest.js";
-import { lastReport, vmButtons, vmState } from "./vms.js";
+import { redraw, stream } from "../state.js";
+import { vmButtons } from "../vm/actions.js";
+import { detailsTab, networkTab } from "../vm/details.js";
+import { backupsTab, disksTab, snapshotsTab } from "../vm/disks.js";
+import { vmState } from "../vm/state.js";
+import { badge, header, loaded } from "../widgets.js";
 
-/** Tabs by their part of the address: title, verb of `blixard vm`, and content. */
-const TABS = new Map([
-  ["", ["Details", "status", detailsTab]],
-  ["log", ["Log", "logs", logTab]],
-  ["console", ["Console", "console", consoleTab]],
-  ["screen", ["Screen", "screen", screenTab]],
-]);
+/** Returns a tab whose code is loaded when it is opened. @type {(kind: "shell" | "serial" | "display" | "log") => Tab} */
+const guestTab = (kind) => (signal, name) => {
+  /** @type {Resource<(vm: Vm) => Content>} */
+  const tab = { value: undefined, error: null };
+  import("../guest/tabs.js")
+    .then((tabs) => (tab.value = tabs[kind](signal, name)))
+    .catch((error) => (tab.error = failureOf(error)))
+    .finally(redraw);
+  return (vm) => loaded(tab, (view) => view(vm));
+};
 
-function status(vm) {
-  const transfer = vm.live?.transfer;
-  const fetched = transfer && `${bytes(transfer.bytes_done)} of ${bytes(transfer.bytes_total)}`;
-  return facts({
-    State: badge(vmState(vm)),
-    "Last report": lastReport(vm),
-    Reason: vm.reason,
-    Since: moment(vm.unknown_since ?? vm.since),
-    Node: nodeLink(vm.node),
-    "Image transfer": transfer && meter("Image transfer", transfer.bytes_done, transfer.bytes_total, fetched),
-    Addresses: vm.guest && joined(vm.guest.addresses),
-    Accelerator: vm.live?.accelerator,
-    Restarts: vm.restarts,
-    "Last exit": vm.live?.last_exit,
-    Created: moment(vm.created_at),
-  });
-}
+/** Part of the address, title, words of the command, and content. @type {[string, string, string, Tab][]} */
+const TABS = [
+  ["", "Details", "vm status", detailsTab],
+  ["shell", "Shell", "vm ssh", guestTab("shell")],
+  ["console", "Console", "vm console", guestTab("serial")],
+  ["screen", "Screen", "vm screen", guestTab("display")],
+  ["log", "Log", "vm logs", guestTab("log")],
+  ["disks", "Disks", "vm status", disksTab],
+  ["snapshots", "Snapshots", "vm snapshot list", snapshotsTab],
+  ["backups", "Backups", "backup list", backupsTab],
+  ["network", "Network", "vm status", networkTab],
+];
 
-function configuration(vm) {
-  return facts({
-    Description: vm.options?.description || null,
-    Image: vm.image,
-    Processors: vm.vcpus,
-    Memory: mebibytes(vm.memory_mib),
-    Disk: mebibytes(vm.disk_mib),
-    "Published ports": tags(vm.publish.map(port)),
-    Restart: typeof vm.restart === "string" ? vm.restart : `on failure, ${vm.restart["on-failure"].limit} times`,
-    Labels: tags(labels(vm.options?.labels ?? {})),
-    Shell: h("code", command("vm", "ssh", vm.name)),
-  });
-}
-
-function detailsTab(signal, name) {
-  const placement = resource(path`/v1/vms/${name}/explain`, signal, { on: /^(vm (placed|deleted|stopped)|node )/ });
-  const history = historyCard((spanS) => path`/v1/vms/${name}/history?span_s=${spanS}`, signal);
-  const verdict = ({ node, text }) => h("li", nodeLink(node), h("span", sentence(text)));
-  return (vm) => [
-    h("div.columns", card("Status", status(vm)), card("Configuration", configuration(vm))),
-    vm.node === null
-      ? card(
-          "Placement",
-          loaded(placement, ({ verdicts }) => h("ul.events", verdicts.map(verdict))),
-        )
-      : history(vm.node),
-    card(
-      "Latest events",
-      latestEvents(
-        state.events.filter((event) => event.vm === name),
-        10,
-      ),
-    ),
-  ];
-}
-
-export function vmPage(signal, name, part) {
-  const tab = TABS.has(part) ? part : "";
-  const [, verb, openTab] = TABS.get(tab);
+/** @type {Page} */
+export function vmPage(signal, name, wanted) {
+  const [tab, , words, openTab] = TABS.find(([part]) => part === wanted) ?? TABS[0];
   const content = openTab(signal, name);
+  /** @type {Resource<Vm>} */
   const watched = stream(
-    path`/v1/vms/${name}/watch`,
+    url("GET /v1/vms/{name}/watch", { name }),
     signal,
-    () => undefined,
+    () => watched.value,
     (_, vm) => vm,
   );
-  const link = ([part, [title]]) =>
-    h("a", { href: `#/vms/${name}/${part}`, "aria-current": part === tab && "page" }, title);
+  const links = TABS.map(([part, title]) =>
+    h("a", { href: `#/vms/${name}/${part}`, "aria-current": part === tab && "page" }, title),
+  );
   return () => {
     const vm = watched.error?.kind === "not_found" ? undefined : watched.value;
     return [
-      header([name, " ", vm && badge(vmState(vm))], command("vm", verb, name), vm && vmButtons(vm, true)),
-      h("nav.tabs", { "aria-label": `VM ${name}` }, [...TABS].map(link)),
+      header([name, " ", vm && badge(vmState(vm))], command(words.split(" "), name), vm && vmButtons(vm)),
+      h("nav.tabs", { "aria-label": `VM ${name}` }, links),
       loaded({ value: vm, error: watched.error }, content),
     ];
   };

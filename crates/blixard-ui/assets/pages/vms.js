@@ -1,85 +1,77 @@
-// The list of VMs, and the actions on a VM.
+// The list of VMs.
 
-import { actionButton, command, confirmButton } from "../actions.js";
-import { call, path } from "../api.js";
+import { button, command } from "../actions.js";
 import { h } from "../dom.js";
-import { duration, labels, mebibytes, time } from "../format.js";
-import { state } from "../state.js";
-import { badge, card, header, loaded, nodeLink, table, tags, vmLink } from "../widgets.js";
-import { openCreateForm } from "./vm-form.js";
+import { bytes, labels, mebibytes } from "../format.js";
+import { hostName, state, usageOfVms } from "../state.js";
+import { table } from "../table.js";
+import { bulkButtons, powerButton } from "../vm/actions.js";
+import { openCreateForm } from "../vm/form.js";
+import { lastReport, phase, protection, vmAddresses, vmState } from "../vm/state.js";
+import { badge, card, header, hint, loaded, nodeLink, nothingYet, tags, vmLink } from "../widgets.js";
 
-/** Returns the phase of a VM. A request that its node has not reported on yet counts as begun. */
-function phase({ phase, desired, observed_run }) {
-  if (desired.deleting) return "deleting";
-  if (desired.power === "off") return { running: "stopping", pending: "stopped" }[phase] ?? phase;
-  return observed_run < desired.run && !["pending", "preparing"].includes(phase) ? "starting" : phase;
+/** @param {boolean} isMain */
+export const createButton = (isMain) =>
+  button("Create VM", () => openCreateForm(), { kind: isMain && "primary", picture: "add" });
+
+/** @param {Vm} vm */
+function reason(vm) {
+  if (lastReport(vm)) return h("div.reason", `last report: ${lastReport(vm)}`);
+  return ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", { title: vm.reason }, vm.reason);
 }
 
-/** Returns the word for the state of a VM. It is unknown while its node, or the dashboard's own, does not answer. */
-export const vmState = (vm) => (vm.unknown_since != null || state.error ? "unknown" : phase(vm));
-
-/** Describes the last report about a VM whose node does not answer. */
-export const lastReport = (vm) =>
-  vm.unknown_since == null ? null : `${vm.phase}, ${duration(Date.now() - vm.unknown_since)} ago`;
-
-function powerButton(vm, label, done, body) {
-  const verb = label.toLowerCase();
-  const run = () => call("POST", path`/v1/vms/${vm.name}/${verb}`, body);
-  return actionButton(label, vm.name, { command: command("vm", verb, vm.name), run, done: `VM ${vm.name} ${done}.` });
-}
-
-/** Describes the buttons that apply to a VM in its phase. `hasAll` adds those that a list has no space for. */
-export function vmButtons(vm, hasAll) {
-  if (vm.desired.deleting) return [];
-  const isOff = ["stopping", "stopped"].includes(phase(vm)) || (vm.phase === "failed" && !vm.retrying);
-  const loss = `This deletes the VM and its disk of ${mebibytes(vm.disk_mib)}, created ${time(vm.created_at)}.`;
-  const isActive = ["running", "stopping"].includes(vm.phase);
-  return [
-    isOff ? powerButton(vm, "Start", "starts") : powerButton(vm, "Stop", "stops", {}),
-    hasAll && !isOff && powerButton(vm, "Restart", "restarts", {}),
-    hasAll &&
-      isActive &&
-      confirmButton("Force off", vm.name, "The guest loses data that it has not written.", {
-        command: command("vm", "stop", vm.name, "--force"),
-        run: () => call("POST", path`/v1/vms/${vm.name}/stop`, { timeout_ms: 0 }),
-        done: `VM ${vm.name} is forced off.`,
-      }),
-    confirmButton("Delete", vm.name, `${loss} It cannot be undone.`, {
-      command: command("vm", "delete", vm.name),
-      run: () => call("DELETE", path`/v1/vms/${vm.name}`),
-      done: `VM ${vm.name} is being deleted.`,
-    }),
-  ];
-}
-
-export function vmTable(empty) {
-  function reason(vm) {
-    if (lastReport(vm)) return h("div.reason", `last report: ${lastReport(vm)}`);
-    return ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", vm.reason);
-  }
-  const vmLabels = (vm) => labels(vm.options?.labels ?? {});
-  return table({
+/** Returns a function that describes VMs. @type {(signal: AbortSignal, empty: () => Content) => (vms: Vm[]) => Content} */
+export function vmTable(signal, empty) {
+  const usage = usageOfVms(signal);
+  const used = (/** @type {Vm} */ vm) => usage.value?.get(vm.id);
+  const sizeNow = (/** @type {Vm} */ vm) => vm.options?.size_until_restart ?? vm;
+  const vmLabels = (/** @type {Vm} */ vm) => labels(vm.options?.labels ?? {});
+  /** @type {(reserved: Content, use: number | null | undefined, format: (use: number) => string) => Content} */
+  const pair = (reserved, use, format) => h("span.whole", reserved, use != null && hint(format(use)));
+  const list = table({
     name: "VMs",
-    key: (vm) => vm.id,
+    key: (/** @type {Vm} */ vm) => vm.id,
     empty,
     hasFilter: true,
+    order: "Name",
+    selected: bulkButtons,
     columns: [
-      ["Name", (vm) => vm.name, (vm) => vmLink(vm.name)],
+      [
+        "Name",
+        (vm) => vm.name,
+        (vm) => [vmLink(vm.name), hint(vm.image), vmLabels(vm).length > 0 && tags(vmLabels(vm))],
+      ],
       ["State", vmState, (vm) => [badge(vmState(vm)), reason(vm)]],
-      ["Node", (vm) => vm.node, (vm) => nodeLink(vm.node)],
-      ["Image", (vm) => vm.image],
-      ["Processors", (vm) => vm.vcpus],
-      ["Memory", (vm) => vm.memory_mib, (vm) => h("span.whole", mebibytes(vm.memory_mib))],
-      ["Labels", vmLabels, (vm) => tags(vmLabels(vm))],
-      ["Actions", null, (vm) => vmButtons(vm, false)],
+      ["Host", (vm) => (vm.node == null ? null : hostName(vm.node)), (vm) => nodeLink(vm.node)],
+      ["Address", (vm) => vmAddresses(vm)[0]],
+      [
+        "Processors",
+        (vm) => used(vm)?.cpu_permille,
+        (vm) => pair(sizeNow(vm).vcpus, used(vm)?.cpu_permille, (it) => `${Math.round(it / 10)} % busy`),
+      ],
+      [
+        "Memory",
+        (vm) => sizeNow(vm).memory_mib,
+        (vm) => pair(mebibytes(sizeNow(vm).memory_mib), used(vm)?.memory_bytes, (it) => `takes ${bytes(it)}`),
+      ],
+      [
+        "Disk",
+        (vm) => vm.disk_mib,
+        (vm) => pair(mebibytes(vm.disk_mib), used(vm)?.disk_bytes, (it) => `takes ${bytes(it)}`),
+      ],
+      [
+        "Protection",
+        protection,
+        (vm) => (protection(vm) === "none" ? h("span.hint", "unprotected") : badge(protection(vm))),
+      ],
+      ["Actions", null, powerButton],
     ],
   });
+  return (vms) => list(vms, usage.value);
 }
 
-export function vmsPage() {
-  const list = vmTable("The cluster has no VMs yet.");
-  return () => [
-    header("VMs", command("vm", "list"), h("button.primary", { onclick: openCreateForm }, "Create VM")),
-    card(null, loaded(state.vms, list)),
-  ];
+/** @type {Page} */
+export function vmsPage(signal) {
+  const list = vmTable(signal, () => nothingYet("vm", "The cluster has no VMs yet.", createButton(false)));
+  return () => [header("VMs", command("vm", "list"), createButton(true)), card(null, loaded(state.vms, list))];
 }

@@ -3,6 +3,7 @@
 mod address;
 mod cache;
 mod checksums;
+pub(super) mod dashboard;
 mod download;
 mod explain;
 mod http;

@@ -139,15 +139,16 @@ async fn start(mut config: NodeConfig, has_id: bool, user: UserState) -> Result<
         config.id = choose_node_id(&config, &user).await?;
     }
     loop {
-        config.id = match Node::start(config.clone(), user.clone()).await {
-            // Another node has taken the number meanwhile.
-            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_)))) if !has_id => {
-                choose_node_id(&config, &user).await?
-            }
-            // An earlier process was admitted, and ended before it had recorded that.
-            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id)))) if !has_id => id,
-            started => return Ok((started?, config.id)),
-        };
+        config.id =
+            match Node::start_with_tools(config.clone(), user.clone(), Some(super::image::dashboard::tools())).await {
+                // Another node has taken the number meanwhile.
+                Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_)))) if !has_id => {
+                    choose_node_id(&config, &user).await?
+                }
+                // An earlier process was admitted, and ended before it had recorded that.
+                Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id)))) if !has_id => id,
+                started => return Ok((started?, config.id)),
+            };
     }
 }
 

@@ -1,11 +1,12 @@
 //! Progress of a command that waits: a status line, a bar for bytes, and the rate of a transfer that another node runs.
 //!
-//! All of it goes to standard error, and only if that is a terminal.
+//! All of it goes to standard error, and only if that is a terminal. Within [`observe`] it goes to a function instead.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, WeakProgressBar};
 
 use super::output::{clean, note};
 
@@ -16,6 +17,35 @@ const NOTICE_AFTER: Duration = Duration::from_secs(5);
 /// Time span for measuring a rate: long enough for a steady value, short enough for a current one.
 const RATE_SPAN: Duration = Duration::from_secs(5);
 
+tokio::task_local! {
+    /// Newest bar of the work that [`observe`] runs.
+    static OBSERVED: RefCell<WeakProgressBar>;
+}
+
+fn new_bar(bytes_total: Option<u64>) -> ProgressBar {
+    let bar = ProgressBar::with_draw_target(bytes_total, ProgressDrawTarget::hidden());
+    if OBSERVED.try_with(|newest| newest.replace(bar.downgrade())).is_err() {
+        bar.set_draw_target(ProgressDrawTarget::stderr());
+    }
+    bar
+}
+
+/// Runs work, and passes the text, the bytes done and all bytes of its newest bar to `report`.
+pub(super) async fn observe<T>(work: impl Future<Output = T>, report: impl Fn(&str, u64, Option<u64>)) -> T {
+    let observed = async {
+        let mut work = std::pin::pin!(work);
+        loop {
+            if let Ok(result) = tokio::time::timeout(TICK, &mut work).await {
+                return result;
+            }
+            if let Some(bar) = OBSERVED.with(|newest| newest.borrow().upgrade()) {
+                report(&bar.message(), bar.position(), bar.length());
+            }
+        }
+    };
+    OBSERVED.scope(RefCell::default(), observed).await
+}
+
 /// Status line that disappears when it is dropped.
 #[derive(Debug)]
 pub(super) struct StatusLine(ProgressBar);
@@ -23,7 +53,7 @@ pub(super) struct StatusLine(ProgressBar);
 impl StatusLine {
     /// Creates an empty status line.
     pub(super) fn start() -> Self {
-        let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+        let bar = new_bar(None);
         let style =
             ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}").expect("the template is well formed");
         bar.set_style(style);
@@ -59,7 +89,7 @@ pub(super) struct ByteBar(ProgressBar);
 impl ByteBar {
     /// Creates a bar, with or without a known total.
     pub(super) fn start(label: &str, bytes_total: Option<u64>) -> Self {
-        let bar = ProgressBar::with_draw_target(bytes_total, ProgressDrawTarget::stderr());
+        let bar = new_bar(bytes_total);
         let template = match bytes_total {
             Some(_) => "{msg} [{wide_bar:.}] {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}",
             None => "{spinner} {msg} {binary_bytes} {binary_bytes_per_sec}",

@@ -243,6 +243,7 @@ pub(super) mod tests {
 
     fn node(id: u64) -> NodeView {
         NodeView {
+            name: None,
             id: NodeId(id),
             endpoint_id: EndpointId([1; 32]),
             addresses: vec![format!("10.0.{}.{}:7001", id / 250, id % 250).parse().expect("an address")],

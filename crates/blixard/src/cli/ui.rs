@@ -63,7 +63,8 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
     let (address, logins) = (listener.local_addr().context("read the port")?, Logins::default());
     let user = UserState::locate()?.client_key()?.id();
     let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
-    let (dashboard, link) = (Dashboard::of_client(client, logins.clone(), address.port(), flags), new_link()?);
+    let dashboard = Dashboard::of_client(client, logins.clone(), address.port(), flags);
+    let (dashboard, link) = (dashboard.with_tools(Some(super::image::dashboard::tools())), new_link()?);
     output::note("The dashboard acts with your rights until Ctrl-C. This link logs in one browser:");
     output::print(format!("{link}\n").as_bytes())?;
     let has_display =

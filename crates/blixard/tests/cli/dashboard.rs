@@ -143,7 +143,9 @@ fn a_browser_walks_through_all_pages() {
     let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open", "--addr", &first.address]));
     let browser = Browser::open(&dashboard.link);
     assert_eq!(browser.evaluate("location.hash + document.cookie").unwrap(), "#/", "scripts see no secret there");
-    browser.sees(".banner", "Node 1 leads");
+    let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
+    browser.sees(".banner", &format!("{host} leads"));
+    browser.sees(".user", "admin");
     let _second = env.join(&first, "2");
     browser.sees("table", "site=office");
     let run = |arguments: &[&str]| env.run(&[arguments, &["--addr", &first.address]].concat()).ends_with(0);
@@ -160,10 +162,16 @@ fn a_browser_walks_through_all_pages() {
     browser.sees("tbody", MARKUP);
     browser.press("header .primary");
     browser.type_into("[name=name]", "cache");
+    browser.click("Hardware");
+    browser.type_into("[name=tpm]", " ");
+    browser.click("General");
+    browser.fill("label", "\"a=b c\"");
     run_shown_command(&env, &browser);
-    browser.sees("tbody", "cache");
-    browser.type_into(".filter", "nothing");
-    browser.sees("main", "Nothing matches");
+    browser.sees("tbody", "a=b c");
+    assert!(run(&["export", "cache"]).stdout.contains("tpm: true"));
+    run(&["vm", "create", "ci", "--image", "debian", "--memory", "48M", "--disk", "16M", "--count", "10", "--no-start"]);
+    find_and_delete_many(&browser);
+    upload_an_image(&env, &browser);
 
     go(&browser, "documents");
     browser.press("a[href='#/documents/config']");
@@ -193,19 +201,12 @@ fn a_browser_walks_through_all_pages() {
     go(&browser, "nodes");
     browser.press("a[href='#/nodes/1']");
     browser.sees(".graph", "Memory");
+    browser.click("Log");
+    browser.sees("tbody", "this node became the leader");
     go(&browser, "events");
     browser.sees("tbody", "vm deleted");
     assert_eq!(browser.errors(), [""; 0]);
 
-    if std::env::var_os("BLIXARD_BLESS").is_some() {
-        let _third = env.join(&first, "3");
-        run(&["vm", "create", "web", "--image", "debian", "--count", "3", "--memory", "1G", "--disk", "8G"]);
-        go(&browser, "nodes");
-        browser.sees(".banner.good", "leads");
-        browser.sees(".tile strong", "35");
-        browser.evaluate("document.getElementById('notices').replaceChildren()").unwrap();
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/dashboard.png"), browser.screenshot()).unwrap();
-    }
     drop(dashboard);
     browser.sees("main", "check that `blixard ui` runs");
 }
@@ -221,12 +222,15 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     blake3::Hasher::new().finalize_xof().fill(&mut disk);
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     env.run(&["image", "import", "--name", "debian", &env.write("d.raw", disk), "--addr", &first.address]).ends_with(0);
+    go(browser, "tasks");
+    browser.sees("tbody", "Transfer of debian");
+    go(browser, "transfers");
     browser.press("[aria-label='Pause debian to node 2']");
     browser.sees("table[aria-label=transfers]", "paused");
     env.run(&["transfer", "limit", "--down", "none", "--node", "2", "--addr", &first.address]).ends_with(0);
     browser.press("[aria-label='Resume debian to node 2']");
     go(browser, "images");
-    browser.sees("tbody .badge.good", "node 2");
+    browser.sees("tbody .badge.good", "(2)");
 }
 
 fn operate_a_vm(browser: &Browser) {
@@ -235,13 +239,23 @@ fn operate_a_vm(browser: &Browser) {
     browser.type_into("[name=name]", "web");
     browser.sees("dialog code", "blixard vm create web --image debian --vcpus 1 --memory 512M --addr 127.0.0.1:");
     browser.submit();
-    browser.sees("tbody .badge", "running");
+    browser.sees("h1 .badge", "running");
+    go(browser, "vms");
     browser.press("header .primary");
-    browser.type_into("[name=name]", &format!("web{ENTER}"));
+    browser.type_into("[name=name]", "web");
+    // The node checks the form before it is sent.
     browser.sees("dialog [role=alert]", "exists");
     browser.cancel();
 
     browser.press("a[href='#/vms/web']");
+    browser.press("[aria-label='Edit web']");
+    browser.fill("memory", "1G");
+    browser.sees("dialog code", "blixard vm set web --memory 1G --addr");
+    browser.sees("dialog .changes", "at the next start");
+    browser.click("Save");
+    browser.sees("dialog", "The VM is changed");
+    browser.cancel();
+    browser.sees("dl", "1 GiB from the next start");
     browser.sees("dl", "512 MiB");
     browser.press(".tabs a[href$=console]");
     browser.sees(".terminal", "blixard-guest: ready");
@@ -252,10 +266,45 @@ fn operate_a_vm(browser: &Browser) {
     browser.sees(".log", &format!("{MARKUP} xxok"));
 
     browser.press("[aria-label='Stop web']");
+    browser.submit();
     browser.sees("h1 .badge", "stopped");
     browser.press("[aria-label='Start web']");
     browser.sees("h1 .badge", "running");
+    browser.click("More");
     browser.press("[aria-label='Delete web']");
     browser.sees("dialog", "cannot be undone");
     browser.submit();
+}
+
+fn find_and_delete_many(browser: &Browser) {
+    browser.type_into(".filter", "ci- 48 MiB");
+    browser.sees("tbody tr:nth-child(2) .name", "ci-2");
+    browser.click("Name");
+    browser.evaluate("location.reload()").unwrap();
+    browser.sees("tbody tr:first-child .name", "ci-10");
+    browser.type_into("[aria-label='Select all VMs']", " ");
+    browser.press("[aria-label='Delete 10 VMs']");
+    browser.submit();
+    browser.sees("main", "Nothing matches");
+
+    browser.type_into("h1", "/");
+    browser.type_into("dialog input", &format!("a=b{ENTER}"));
+    browser.sees("h1", "cache");
+}
+
+fn upload_an_image(env: &TestEnv, browser: &Browser) {
+    go(browser, "images");
+    for (file, outcome) in [(env.write("page.img", "<html>"), "a web page"), (env.disk("Own Disk.raw", 1), "is added")]
+    {
+        browser.press("header .primary");
+        browser.click("A file on this device…");
+        browser.type_into("[name=file]", &file);
+        browser.click("Add");
+        browser.sees("dialog, #notices", outcome);
+        browser.evaluate("document.querySelector('dialog')?.close()").unwrap();
+    }
+    browser.sees("tbody", "own-disk");
+    go(browser, "tasks");
+    browser.press("[aria-label='Dismiss Import of page']");
+    browser.lacks("[aria-label='Dismiss Import of page']");
 }

@@ -42,6 +42,13 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     top.press(b"s");
     top.shows(&["$ blixard vm start web", "vm web is running on node 1"]);
 
+    top.press(b"l");
+    top.shows(&["$ blixard vm logs --follow", "ready"]);
+    top.press(b"\x03");
+    top.shows(&["it has ended", "> web "]);
+    top.press(b"my");
+    top.shows(&["$ blixard vm migrate web", "error: "]);
+
     top.press(b"c");
     top.shows(&["Ctrl-] leaves it", "ready"]);
     top.press(b"quick knock\r");
@@ -53,6 +60,12 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     top.screen_has("the console", |screen| !screen.alternate_screen());
     env.run(&["vm", "stop", "web", "--force"]).ends_with(0);
     top.shows(&["the console of vm web was closed"]);
+    top.press(b"e");
+    top.shows(&["$ blixard vm ssh web", "error: vm web is stopped"]);
+    top.press(b"d");
+    top.shows(&["Delete vm web?"]);
+    top.press(b"y");
+    top.shows(&["1: 1 running"]);
     top.press(b"4");
     top.shows(&["[4 events]", "vm stopped"]);
     top.press(b"3");

@@ -15,6 +15,7 @@ mod clocks;
 mod cluster;
 mod crash;
 mod damage;
+mod dashboard;
 mod disk_model;
 mod disks;
 mod dns;

@@ -68,8 +68,12 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
         });
     };
     shows("red", [true, false, false]);
-    browser.type_into("canvas", "2");
+    browser.type_into(".screen textarea", "2");
     shows("green", [false, true, false]);
+    let paste = "const data = new DataTransfer(); data.setData('text', '1'); \
+                 document.activeElement.dispatchEvent(new ClipboardEvent('paste', { clipboardData: data }))";
+    browser.evaluate(&format!("(() => {{ {paste} }})()")).unwrap();
+    shows("blue", [false, false, true]);
     assert_eq!(browser.errors(), [""; 0]);
 
     let port = free_tcp_port();

@@ -97,6 +97,34 @@ impl Browser {
         self.type_into(selector, &ENTER.to_string());
     }
 
+    /// Waits for the last button, link or option with this text, and clicks it. An open dialog has the last ones.
+    #[track_caller]
+    pub(crate) fn click(&self, text: &str) {
+        let path = format!(
+            "(//*[self::button or self::a or self::summary or self::option][normalize-space() = {}])[last()]",
+            json!(text)
+        );
+        self.until(text, || {
+            let found = self.send("POST", "/element", &json!({ "using": "xpath", "value": path }))?;
+            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+            self.send("POST", &format!("/element/{id}/click"), &json!({})).map(drop)
+        });
+    }
+
+    /// Replaces the text of a field.
+    #[track_caller]
+    pub(crate) fn fill(&self, name: &str, text: &str) {
+        // Ctrl-A, and the release of Ctrl.
+        self.type_into(&format!("dialog [name={name}]"), &format!("\u{e009}a\u{e000}{text}"));
+    }
+
+    /// Waits until no element matches.
+    #[track_caller]
+    pub(crate) fn lacks(&self, selector: &str) {
+        let found = format!("document.querySelector({})?.outerHTML ?? null", json!(selector));
+        self.until(selector, || self.evaluate(&found)?.as_str().map_or(Ok(()), |html| Err(html.to_owned())));
+    }
+
     /// Returns the text of all elements that match.
     pub(crate) fn text(&self, selector: &str) -> String {
         let all = format!("[...document.querySelectorAll({})]", json!(selector));
@@ -113,7 +141,7 @@ impl Browser {
     /// Submits the open dialog, and waits until it has closed.
     #[track_caller]
     pub(crate) fn submit(&self) {
-        self.close_dialog("dialog .buttons button:last-child");
+        self.close_dialog("dialog footer .buttons button:last-child");
     }
 
     /// Cancels the open dialog, and waits until it has closed.
@@ -125,7 +153,7 @@ impl Browser {
     #[track_caller]
     fn close_dialog(&self, button: &str) {
         self.press(button);
-        self.until("the dialog", || if self.text("dialog").is_empty() { Ok(()) } else { Err("still open".to_owned()) });
+        self.lacks("dialog");
     }
 
     /// Returns uncaught exceptions and violations of the content security policy since the last call.

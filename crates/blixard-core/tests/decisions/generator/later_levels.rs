@@ -30,6 +30,8 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         1 => option::of(4093_u16..4096).prop_map(|vlan| crate::network::define_lan("lan", "br0", vlan)),
         1 => Just(Change::DeleteLan("lan".parse().unwrap())),
         1 => node_id().prop_map(|node| crate::network::offer(node, &["private", "lan"])),
+        1 => node_id().prop_map(|node| Change::ReportHostName { node, name: "attic".to_owned() }),
+        1 => (0_u8..3).prop_map(|vm| Change::CancelJobs(super::vm_id(vm))),
         1 => (node_id(), 0_u32..2).prop_map(|(node, session)| Change::ConnectClient { node, session }),
         14 => crate::points::any_change(),
         16 => storage::change(),
@@ -58,7 +60,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *by = Actor::Node(*node);
         }
         Change::ReportDelivery { .. } => *by = Actor::Node(first),
-        Change::ReportDisk { node, .. } | Change::ReportNetworks { node, .. } => {
+        Change::ReportDisk { node, .. } | Change::ReportHostName { node, .. } | Change::ReportNetworks { node, .. } => {
             *node = nearest(&state.nodes, *node);
             *by = Actor::Node(*node);
         }

@@ -21,6 +21,12 @@ pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<Client
     Ok(Json(clients))
 }
 
+/// Answers from this node's replica, so that it works without a leader.
+pub(super) async fn caller(State(server): State<Server>, context: RequestContext) -> Result<Json<ClientView>, Fault> {
+    let found = server.inner.raft.read(|state| state.clients.get(&context.caller.0).map(view));
+    found.map(Json).ok_or_else(|| Fault::not_found("the caller is no client of this cluster"))
+}
+
 pub(super) async fn grant(
     State(server): State<Server>,
     Path(key): Path<EndpointId>,

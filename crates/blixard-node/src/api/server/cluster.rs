@@ -119,6 +119,7 @@ async fn view(server: &Server) -> Result<ClusterView, Fault> {
             vms: state.vms_on(node.id).count(),
             labels: node.labels.clone(),
             version: node.version.clone(),
+            name: node.labels.get("name").or(state.host_names.get(&node.id)).cloned(),
         });
         let nodes: Vec<NodeView> = nodes.collect();
         let reachable = seen.by_leader.then(|| group.voters.intersection(&seen.reachable).count());

@@ -38,6 +38,18 @@ pub(super) async fn create(
     server.add_job_by_name(context, &vm, |_, _| Ok(JobTask::Snapshot(name))).await.map(Json)
 }
 
+pub(super) async fn cancel(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(vm): Path<VmName>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(super::request::Freshness::default()).await?;
+    let found = server.inner.raft.read(|state| state.vm_named(&vm).map(|vm| vm.id));
+    let id = found.ok_or_else(|| super::vm_lookup::no_such(&vm))?;
+    server.change(context, blixard_core::Change::CancelJobs(id)).await?;
+    Ok(Json(()))
+}
+
 pub(super) async fn delete(
     State(server): State<Server>,
     context: RequestContext,

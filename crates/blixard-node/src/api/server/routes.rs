@@ -144,6 +144,7 @@ pub(super) fn table() -> Vec<Route> {
         route(Admin, Method::GET, "/v1/tokens", tokens::list, "List the join tokens.", json::<Vec<TokenView>>),
         route(Admin, Method::POST, "/v1/tokens", tokens::create, "Create a join token.", json::<CreatedToken>),
         route(Admin, Method::DELETE, "/v1/tokens/{token}", tokens::revoke, "Revoke a join token.", json::<()>),
+        route(Viewer, Method::GET, "/v1/caller", clients::caller, "Show the client that asks.", json::<ClientView>),
         route(Admin, Method::GET, "/v1/clients", clients::list, "List the clients.", json::<Vec<ClientView>>),
         route(
             Admin,
@@ -558,6 +559,14 @@ pub(super) fn table() -> Vec<Route> {
             points::show,
             "List the snapshots and jobs of a VM.",
             json::<PointsView>,
+        ),
+        route(
+            Operator,
+            Method::DELETE,
+            "/v1/vms/{name}/jobs",
+            points::cancel,
+            "Cancel the snapshots and backups of a VM that are in progress.",
+            json::<()>,
         ),
         route(
             Viewer,

@@ -19,7 +19,7 @@ use super::http::{self, ATTEMPTS_MAX, Cause, DownloadResponse, Http, RequestErro
 use crate::failure::{Exit, Failure};
 
 /// Space that a download leaves free.
-const FREE_BYTES_MIN: u64 = 256 << 20;
+pub(super) const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Smallest download that is kept when its import is refused.
 const KEPT_BYTES_MIN: u64 = 64 << 20;
 

@@ -140,7 +140,7 @@ pub(super) async fn remote(name: &ImageName, entry: &Entry) -> anyhow::Result<Re
 
 /// Entry as `blixard image search` shows it, without the secrets of its URLs.
 #[derive(Debug, Serialize)]
-struct Found {
+pub(super) struct Found {
     name: ImageName,
     description: String,
     url: String,
@@ -162,11 +162,16 @@ impl Found {
     }
 }
 
+/// Returns all entries.
+pub(super) async fn all() -> anyhow::Result<Vec<Found>> {
+    Ok(load(Includes::Current).await?.into_iter().map(Found::new).collect())
+}
+
 /// Runs `blixard image search`.
 pub(super) async fn search(word: Option<&str>, output: Output) -> anyhow::Result<()> {
     let word = word.unwrap_or_default().to_lowercase();
     let matches = |found: &Found| format!("{} {}", found.name, found.description).to_lowercase().contains(&word);
-    let found: Vec<Found> = load(Includes::Current).await?.into_iter().map(Found::new).filter(matches).collect();
+    let found: Vec<Found> = all().await?.into_iter().filter(matches).collect();
 
     let text = |found: &Vec<Found>| {
         let mut table = Table::new(&["NAME", "PUBLISHER", "MEMORY", "DISK", "DESCRIPTION"]);

@@ -11,7 +11,6 @@
 
 use anstyle::AnsiColor;
 use blixard_api::ClusterView;
-use blixard_core::Power;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::{Style, Stylize};
@@ -22,7 +21,7 @@ use super::super::output::{self, STATE_COLUMN};
 use super::super::{status, vm};
 use super::graphs;
 use super::listing::{GAP, Listing};
-use super::state::{Dashboard, Mode, Progress, TABS, Tab, console_command, power_command};
+use super::state::{Action, Dashboard, Mode, Progress, TABS, Tab, console_command};
 
 /// Smallest screen, in columns and rows.
 const SIZE_MIN: (u16, u16) = (40, 12);
@@ -50,7 +49,9 @@ const HELP: &[(&str, &str)] = &[
     ("t", "show graphs of 1 hour, 6 hours or 2 days, or none"),
     ("s", "start the vm"),
     ("x", "stop the vm, after a question"),
-    ("c", "open the vm's console; Ctrl-] returns"),
+    ("d, m", "delete the vm, or move it, after a question"),
+    ("c, e", "open the vm's console, or a shell; Ctrl-] returns"),
+    ("l", "follow the vm's log; Ctrl-] returns"),
     ("Esc", "remove the last result, then the filter"),
     ("Ctrl-L", "draw the screen again"),
     ("q, Ctrl-C", "quit"),
@@ -273,9 +274,13 @@ fn pairs_text(pairs: Vec<(String, String)>, scroll: &mut usize, mut area: Rect, 
 /// Returns the lines about the current or the last action.
 fn action(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
     let (command, text, style) = match (&dashboard.mode, &dashboard.message) {
-        (Mode::ConfirmStop(name), _) => {
-            let question = format!("Stop vm {name}? Its guest is asked to shut down. [y/N]");
-            (power_command(name, Power::Off), question, Style::new().yellow().bold().reversed())
+        (Mode::Confirm(action, name), _) => {
+            let question = match action {
+                Action::Stop => format!("Stop vm {name}? Its guest is asked to shut down. [y/N]"),
+                Action::Delete => format!("Delete vm {name}? This erases its disk and its snapshots. [y/N]"),
+                Action::Migrate => format!("Move vm {name} to the best other node? [y/N]"),
+            };
+            (action.command(name), question, Style::new().yellow().bold().reversed())
         }
         (Mode::Connecting(name), _) => (console_command(name), "connecting".to_owned(), Style::new().yellow()),
         (Mode::Table | Mode::Filter, Some(message)) => {
@@ -303,7 +308,7 @@ fn keys(dashboard: &mut Dashboard) -> Line<'static> {
     let keys: &[(&str, &str)] = match (&dashboard.mode, dashboard.tab) {
         (Mode::Filter, _) => &[("Enter", "keep"), ("Esc", "remove")],
         (Mode::Help | Mode::Details, _) => &[("Esc", "back"), ("↓ ↑", "scroll")],
-        (Mode::ConfirmStop(_), _) => &[("y", "stop"), ("any other key", "cancel")],
+        (Mode::Confirm(action, _), _) => &[("y", action.verb()), ("any other key", "cancel")],
         (Mode::Connecting(_), _) => &[("Esc", "cancel")],
         (Mode::Table, Tab::Vms) => &[
             ("?", "help"),

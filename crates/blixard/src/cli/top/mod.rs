@@ -8,6 +8,7 @@
 //! One loop owns the state. It waits for no request and no write, so keys work while a node or the terminal is slow.
 //! It draws a frame only after a change, and only when the previous one is written: a slow terminal skips frames.
 
+mod child;
 mod draw;
 mod feed;
 mod graphs;
@@ -23,7 +24,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use blixard_api::{ClientError, Console, StopVm, VmView};
+use blixard_api::{ClientError, Console, Migrate, StopVm, VmView};
 use blixard_core::{Power, VmName};
 use futures::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -38,7 +39,7 @@ use crate::failure::Exit;
 use feed::Feed;
 use keys::{Decoder, Key};
 use paint::Painter;
-use state::{Dashboard, Effect, Mode, Progress, console_command, power_command};
+use state::{Action, Dashboard, Effect, Mode, Progress, console_command, power_command};
 use terminal::Terminal;
 
 /// Shortest time between the previous frame and one that answers a key.
@@ -56,7 +57,7 @@ pub(super) async fn run(node: NodeAddress) -> anyhow::Result<ExitCode> {
     node.ask(async |client| {
         // Fails like any other command if no node answers at the start.
         // The screen has a notice of its own for stale data.
-        let mut top = Top::open(Feed::start(client.accepting_stale(drop).with_members().await?))?;
+        let mut top = Top::open(Feed::start(client.accepting_stale(drop).with_members().await?), node.flags())?;
         let exit = top.run().await;
         top.terminal.close().await;
         Ok(exit?.into())
@@ -70,6 +71,10 @@ enum ActionResult {
     Console(VmName, Result<Box<Console>, ClientError>),
     /// The reason why the other end has closed a console.
     ConsoleClosed(VmName, anyhow::Error),
+    /// A command, and the text of its result.
+    Done(String, Result<String, ClientError>),
+    /// Words of `blixard vm` that are to run now.
+    Run(Vec<String>),
 }
 
 /// The dashboard with its inputs and its output.
@@ -86,6 +91,8 @@ struct Top {
     drawn_at: Instant,
     /// Time of the next frame, if something may have changed.
     draw_at: Option<Instant>,
+    /// Flags that make another command ask the same nodes.
+    flags: Vec<String>,
 }
 
 /// Waits for one of the signals.
@@ -94,7 +101,7 @@ async fn any_of(signals: &mut [Signal]) {
 }
 
 impl Top {
-    fn open(feed: Feed) -> anyhow::Result<Self> {
+    fn open(feed: Feed, flags: Vec<String>) -> anyhow::Result<Self> {
         // Signals are handled first, so that none ends the process while the terminal is in raw mode.
         let handle = |kind| signal(kind).context("handle signals");
         let signals = [
@@ -114,6 +121,7 @@ impl Top {
             draw_at: Some(Instant::now()),
             feed,
             signals,
+            flags,
         })
     }
 
@@ -197,6 +205,23 @@ impl Top {
                     ActionResult::Power(name, power, answer.map(Box::new))
                 });
             }
+            Effect::Delete(name) => {
+                let client = self.feed.client();
+                self.requests.spawn(async move {
+                    let answer = client.delete_vm(&name).await.map(|()| format!("vm {name} is being deleted"));
+                    ActionResult::Done(Action::Delete.command(&name), answer)
+                });
+            }
+            Effect::Migrate(name) => {
+                let client = self.feed.client();
+                self.requests.spawn(async move {
+                    let answer = client.migrate(&name, &Migrate::default()).await;
+                    let answer =
+                        answer.map(|plan| format!("vm {name} moves from node {} to node {}", plan.from, plan.to));
+                    ActionResult::Done(Action::Migrate.command(&name), answer)
+                });
+            }
+            Effect::Run(words) => drop(self.requests.spawn(async { ActionResult::Run(words) })),
             Effect::OpenConsole(name) => {
                 let client = self.feed.client();
                 self.requests.spawn(async move {
@@ -224,7 +249,29 @@ impl Top {
                     Err(error) => self.dashboard.report_error(console_command(&name), &error.into()),
                 }
             }
+            ActionResult::Done(command, Ok(text)) => self.dashboard.report(command, Progress::Done, &text),
+            ActionResult::Done(command, Err(error)) => self.dashboard.report_error(command, &error.into()),
+            ActionResult::Run(words) => return self.show_command(words).await,
             ActionResult::ConsoleClosed(name, error) => self.dashboard.report_error(console_command(&name), &error),
+        }
+        Ok(None)
+    }
+
+    /// Gives the terminal to another command until it ends.
+    async fn show_command(&mut self, words: Vec<String>) -> anyhow::Result<Option<Exit>> {
+        let command = format!("blixard vm {}", words.join(" "));
+        self.feed.focus_on(feed::Focus::None);
+        self.terminal.write(format!("{}$ {command}    (Ctrl-] returns)\r\n", terminal::LEAVE));
+        let arguments = [&["vm".to_owned()], &words[..], &self.flags].concat();
+        let failure = tokio::select! {
+            failure = child::run(&arguments, &mut self.terminal, &mut self.input, &mut self.resized) => failure?,
+            () = any_of(&mut self.signals) => return Ok(Some(Exit::Interrupted)),
+        };
+        self.terminal.write(format!("{}{}", terminal::AFTER_GUEST, terminal::ENTER));
+        self.repaint();
+        match failure {
+            Some(failure) => self.dashboard.report(command, Progress::Failed, &failure),
+            None => self.dashboard.report(command, Progress::Done, "it has ended"),
         }
         Ok(None)
     }

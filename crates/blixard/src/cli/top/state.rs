@@ -38,10 +38,33 @@ pub(super) enum Mode {
     Filter,
     Help,
     Details,
-    /// The question before a stop. It keeps the name, because the selection may move meanwhile.
-    ConfirmStop(VmName),
+    /// The question before an action. It keeps the name, because the selection may move meanwhile.
+    Confirm(Action, VmName),
     /// The wait for a console.
     Connecting(VmName),
+}
+
+/// Action on a vm that needs a confirmation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Stop,
+    Delete,
+    Migrate,
+}
+
+impl Action {
+    /// Returns the verb of `blixard vm`.
+    pub(super) fn verb(self) -> &'static str {
+        match self {
+            Self::Stop => "stop",
+            Self::Delete => "delete",
+            Self::Migrate => "migrate",
+        }
+    }
+
+    pub(super) fn command(self, name: &VmName) -> String {
+        format!("blixard vm {} {name}", self.verb())
+    }
 }
 
 /// Work that a key asks for.
@@ -51,6 +74,10 @@ pub(super) enum Effect {
     Repaint,
     Power(VmName, Power),
     OpenConsole(VmName),
+    Delete(VmName),
+    Migrate(VmName),
+    /// Runs `blixard vm` with these words in place of the dashboard.
+    Run(Vec<String>),
 }
 
 /// Progress of an action.
@@ -309,8 +336,8 @@ impl Dashboard {
             (Mode::Filter, key) => self.edit_filter(key),
             (_, Key::Pasted(_)) => {}
             (Mode::Table, key) => return self.press_in_table(key),
-            (Mode::ConfirmStop(name), Key::Char('y' | 'Y')) => return Some(self.set_power(name, Power::Off)),
-            (Mode::ConfirmStop(_), _) | (Mode::Connecting(_), Key::Escape | Key::Char('q')) => self.mode = Mode::Table,
+            (Mode::Confirm(action, name), Key::Char('y' | 'Y')) => return Some(self.confirm(action, name)),
+            (Mode::Confirm(..), _) | (Mode::Connecting(_), Key::Escape | Key::Char('q')) => self.mode = Mode::Table,
             (Mode::Connecting(_), _) => {}
             (Mode::Help | Mode::Details, key) => match self.distance(key) {
                 Some(lines) => self.text_scroll = self.text_scroll.saturating_add_signed(lines),
@@ -357,9 +384,14 @@ impl Dashboard {
             Key::Char('t') => self.span = (self.span + 1) % (SPANS.len() + 1),
             Key::Char('s') => {
                 let name = self.selected_vm()?.name.clone();
-                return Some(self.set_power(name, Power::On));
+                self.report(power_command(&name, Power::On), Progress::Waiting, "waiting for the cluster's answer");
+                return Some(Effect::Power(name, Power::On));
             }
-            Key::Char('x') => self.mode = Mode::ConfirmStop(self.selected_vm()?.name.clone()),
+            Key::Char('x') => self.mode = Mode::Confirm(Action::Stop, self.selected_vm()?.name.clone()),
+            Key::Char('d') => self.mode = Mode::Confirm(Action::Delete, self.selected_vm()?.name.clone()),
+            Key::Char('m') => self.mode = Mode::Confirm(Action::Migrate, self.selected_vm()?.name.clone()),
+            Key::Char('l') => return self.run(&["logs", "--follow", "--tail", "200"]),
+            Key::Char('e') => return self.run(&["ssh"]),
             Key::Char('c') => {
                 let name = self.selected_vm()?.name.clone();
                 self.mode = Mode::Connecting(name.clone());
@@ -378,10 +410,19 @@ impl Dashboard {
         }
     }
 
-    fn set_power(&mut self, name: VmName, power: Power) -> Effect {
+    fn run(&mut self, words: &[&str]) -> Option<Effect> {
+        let name = self.selected_vm()?.name.as_str();
+        Some(Effect::Run(words.iter().chain([&name]).map(|word| (*word).to_owned()).collect()))
+    }
+
+    fn confirm(&mut self, action: Action, name: VmName) -> Effect {
         self.mode = Mode::Table;
-        self.report(power_command(&name, power), Progress::Waiting, "waiting for the cluster's answer");
-        Effect::Power(name, power)
+        self.report(action.command(&name), Progress::Waiting, "waiting for the cluster's answer");
+        match action {
+            Action::Stop => Effect::Power(name, Power::Off),
+            Action::Delete => Effect::Delete(name),
+            Action::Migrate => Effect::Migrate(name),
+        }
     }
 
     fn edit_filter(&mut self, key: Key) {

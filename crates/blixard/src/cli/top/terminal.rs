@@ -122,13 +122,13 @@ impl Terminal {
     }
 
     /// Starts to write the text, after all earlier ones.
-    pub(super) fn write(&mut self, text: String) {
-        let earlier = self.writing.take();
+    pub(super) fn write(&mut self, text: impl Into<Vec<u8>>) {
+        let (text, earlier) = (text.into(), self.writing.take());
         self.writing = Some(tokio::spawn(async move {
             if let Some(earlier) = earlier {
                 earlier.await??;
             }
-            tokio::task::spawn_blocking(move || output::print(text.as_bytes())).await?
+            tokio::task::spawn_blocking(move || output::print(&text)).await?
         }));
     }
 

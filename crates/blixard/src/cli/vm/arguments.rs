@@ -111,6 +111,15 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
     /// Save the disk of a VM on its node, and bring it back.
     #[command(subcommand)]
     Snapshot(super::snapshot::Verb),
+    /// Cancel the snapshots and backups of a VM that are in progress.
+    #[command(after_help = "Examples:
+  blixard vm cancel db")]
+    Cancel {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Create a stopped copy of a running or stopped VM, on the same node.
     #[command(after_help = "Examples:
   blixard vm clone db db-test

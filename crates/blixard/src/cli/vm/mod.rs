@@ -98,6 +98,15 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
+        Verb::Cancel { vm, output } => {
+            node.ask(async |client| {
+                client.cancel_jobs(&vm.name).await?;
+                let text =
+                    |vm: &VmView| format!("vm {}: its snapshots and backups in progress are cancelled\n", vm.name);
+                output.show(&client.vm(&vm.name).await?, text, name_of)
+            })
+            .await
+        }
         Verb::Clone(arguments) => node.ask(async |client| snapshot::clone(client, arguments).await).await,
         Verb::ExportDisk(arguments) => node.ask(async |client| super::disk_export::run(client, arguments).await).await,
         Verb::Start { vms, waiting, output } => {

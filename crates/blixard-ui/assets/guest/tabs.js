@@ -1,0 +1,89 @@
+// Tabs that reach into a guest: its shell, serial console, screen and log. They are loaded when one is opened.
+
+import { actionButton, command, notify } from "../actions.js";
+import { failureOf, request, url } from "../api.js";
+import { element, h } from "../dom.js";
+import { sentence } from "../format.js";
+import { card, nothingYet } from "../widgets.js";
+import { startButton } from "../vm/actions.js";
+import { vmState } from "../vm/state.js";
+import { attach } from "./connection.js";
+import { screen } from "./screen.js";
+import { terminal } from "./terminal.js";
+
+/** Length of the end of the log that is shown. */
+const LOG_BYTES_MAX = 256 * 1024;
+/** Escape sequences and control characters, except line ends and tabs. */
+const CONTROLS = /\x1b(?:\[[0-?]*[ -/]*[@-~]|[\]P^_][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|[\0-\x08\x0b-\x1f\x7f]/g;
+const LEAVE = "Ctrl-] moves the focus out.";
+
+/**
+ * Returns a tab that connects once the guest runs. It then stays, with its picture and the focus.
+ * @param {(signal: AbortSignal, name: string) => () => Content} connect
+ * @returns {Tab}
+ */
+const whileRunning = (connect) => (signal, name) => {
+  /** @type {(() => Content) | undefined} */
+  let view;
+  return (vm) => {
+    if (vm.phase === "running") view ??= connect(signal, name);
+    const text = [`VM ${name} is ${vmState(vm)}`, vm.reason && `: ${vm.reason}`, "."];
+    return (
+      view?.() ?? card(null, h("div.empty", nothingYet("shell", text, vm.desired.power === "off" && startButton(vm))))
+    );
+  };
+};
+
+export const shell = whileRunning((signal, name) => {
+  const view = terminal(`Shell of ${name}`, signal, [20, 5]);
+  const frame = attach(`/guests/${name}/shell`, signal, view, true);
+  return () => frame(LEAVE, view.buttons());
+});
+
+export const serial = whileRunning((signal, name) => {
+  const view = terminal(`Console of ${name}`, signal, [80, 24]);
+  const frame = attach(`/guests/${name}/console`, signal, view);
+  return () => frame(`Press Enter for a prompt. ${LEAVE}`, view.buttons(), view.sizeButton());
+});
+
+const connectedScreen = whileRunning((signal, name) => {
+  const report = (/** @type {unknown} */ error) =>
+    notify(sentence(failureOf(error).message), command("vm", "screen", name), true);
+  const view = screen(`Screen of ${name}`, report);
+  const frame = attach(`/guests/${name}/screen`, signal, view);
+  return () => frame(LEAVE, view.buttons());
+});
+
+/** @type {Tab} */
+export function display(signal, name) {
+  const view = connectedScreen(signal, name);
+  const add = {
+    command: command("vm", "set", name, "--screen"),
+    run: () => request("POST /v1/vms/{name}/change", { name }, { screen: true }),
+    done: `VM ${name} has a screen from its next start.`,
+  };
+  const offer = () => nothingYet("vm", "This VM has no screen.", actionButton("Add a screen", `to ${name}`, add));
+  return (vm) => (vm.options?.screen ? view(vm) : card(null, h("div.empty", offer())));
+}
+
+/** @type {Tab} */
+export function log(signal, name) {
+  const shown = element(h("pre.log", { tabindex: 0, role: "log", "aria-live": "off", "aria-label": `Log of ${name}` }));
+  let [decoder, text, isDrawPending] = [new TextDecoder(), "", false];
+  function draw() {
+    const isAtEnd = shown.scrollTop + shown.clientHeight >= shown.scrollHeight - 8;
+    shown.textContent = text.replaceAll(CONTROLS, "");
+    if (isAtEnd) shown.scrollTop = shown.scrollHeight;
+    isDrawPending = false;
+  }
+  const frame = attach(url("GET /v1/vms/{name}/logs", { name, follow: true, tail_bytes: LOG_BYTES_MAX }), signal, {
+    element: shown,
+    open: () => ([decoder, text] = [new TextDecoder(), ""]),
+    receive(bytes) {
+      text = (text + decoder.decode(bytes, { stream: true })).slice(-LOG_BYTES_MAX);
+      if (!isDrawPending) requestAnimationFrame(draw);
+      isDrawPending = true;
+    },
+  });
+  return () => frame("New output of the serial console appears at the end.");
+}

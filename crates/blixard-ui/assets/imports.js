@@ -1,0 +1,114 @@
+// Imports of images, which the dashboard's server carries out, and their form.
+
+import { checkbox, choice, command, field, flag, openForm } from "./actions.js";
+import { call, login, request } from "./api.js";
+import { h } from "./dom.js";
+import { pause, reloadAll, resource } from "./state.js";
+import { progress } from "./widgets.js";
+
+const POLL_MS = 500;
+const ENDINGS = /(\.(qcow2|img|raw|iso|vmdk|vdi|vhdx?|ova|box|tar|zip|gz|xz|zst|bz2))+$/;
+
+/** @typedef {{ name: string, status: { step: string, bytes_done: number, bytes_total: number | null, failure: string | null } }} Import */
+/** @typedef {{ name: string, description: string, memory_mib: number | null, disk_mib: number | null, cloud_init: boolean }} CatalogEntry */
+
+/** The user's imports that run or have failed. @type {Resource<Import[]>} */
+export let imports = { value: undefined, error: null };
+
+/** @type {() => Promise<Import[]>} */
+const listImports = () => call("GET", "/imports");
+const address = (/** @type {string} */ name) => `/imports/${encodeURIComponent(name)}`;
+
+/** @type {() => Promise<CatalogEntry[]>} */
+export const loadCatalog = () => call("GET", "/catalog");
+export const cancelImport = (/** @type {string} */ name) => call("DELETE", address(name));
+
+export function followImports() {
+  imports = resource(listImports, login.signal, { afterMs: (all) => all.some((it) => !it.status.failure) && POLL_MS });
+}
+
+/**
+ * Imports an image, and returns when the cluster has it.
+ * @param {string} name
+ * @param {File | { source: string, checksum?: string }} origin
+ * @param {(content: Content) => void} say
+ * @param {boolean} [isData]
+ */
+export async function importImage(name, origin, say, isData) {
+  const images = () => request("GET /v1/images");
+  if ((await images()).some((image) => image.name === name)) {
+    throw new Error(`an image named ${name} exists: choose another name`);
+  }
+  const own = async () => (await listImports()).find((it) => it.name === name)?.status;
+  if ((await own())?.failure) await cancelImport(name);
+
+  /** @type {{ error?: unknown } | undefined} */
+  let begun;
+  call(origin instanceof File ? "PUT" : "POST", address(name) + (isData ? "?data=true" : ""), origin).then(
+    () => (begun = {}),
+    (error) => (begun = { error }),
+  );
+  for (let turn = 0; ; turn++) {
+    await pause(turn ? POLL_MS : 100);
+    const [answered, status] = [begun, await own()];
+    if (turn === 1) reloadAll();
+    if (status?.failure) throw new Error(status.failure);
+    if (answered?.error) throw answered.error;
+    if (status) say(progress(status.step, status.bytes_done, status.bytes_total));
+    else if (answered) break;
+  }
+  if (!(await images()).some((image) => image.name === name)) throw new Error("the import was cancelled");
+}
+
+/** Returns the name of an image for a file or URL. @param {string} path */
+const nameAfter = (path) =>
+  (path.split(/[?#]/)[0].split("/").at(-1) ?? "")
+    .toLowerCase()
+    .replace(ENDINGS, "")
+    .replaceAll(/[^a-z0-9._-]/g, "-");
+
+export async function openImportForm() {
+  const catalog = await loadCatalog();
+  /** @type {[string, string][]} */
+  const sources = catalog.map(({ name, description }) => [name, `${name}: ${description}`]);
+  const wide = (/** @type {string} */ kind, /** @type {Content[]} */ ...fields) =>
+    h(`div.fields.wide.for-${kind}`, fields);
+  openForm({
+    title: "Add an image",
+    fields: [
+      h("div.wide", choice("Source", "source", [...sources, [":url", "A URL…"], [":file", "A file on this device…"]])),
+      wide(
+        "url",
+        field("URL of a disk, ISO or archive", "url", { placeholder: "https://" }),
+        field("Checksum, or the URL of a list", "checksum", { placeholder: "none" }),
+      ),
+      wide("file", field("Disk, ISO or archive", "file", { type: "file" })),
+      field("Name", "name", {
+        placeholder: "from the source",
+        pattern: "[a-z0-9][a-z0-9._\\-]*",
+        title: "Lower-case letters, digits, ., _ and -",
+      }),
+      checkbox("Only for a volume or a CD drive", "data"),
+    ],
+    submit: "Add",
+    plan(values, form) {
+      const file = /** @type {HTMLInputElement} */ (form.elements.namedItem("file")).files?.[0];
+      const source = { ":url": values.url.trim(), ":file": file?.name ?? "" }[values.source] ?? values.source;
+      const [name, checksum] = [
+        values.name || nameAfter(source),
+        (values.source === ":url" && values.checksum.trim()) || undefined,
+      ];
+      async function run(/** @type {(content: Content) => void} */ say) {
+        if (!source) throw new Error(values.source === ":url" ? "give a URL" : "choose a file");
+        await importImage(
+          name,
+          values.source === ":file" && file ? file : { source, checksum },
+          say,
+          Boolean(values.data),
+        );
+      }
+      const flags = [flag("--name", values.name), flag("--checksum", checksum), values.data && "--data"];
+      return { command: command("image", "import", source || "FILE", flags), run, done: `Image ${name} is added.` };
+    },
+  });
+}

@@ -1,0 +1,288 @@
+// Backups, and the targets that store them.
+
+import { button, checkbox, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { request, requestBackups } from "../api.js";
+import { h } from "../dom.js";
+import { bytes, count, time } from "../format.js";
+import { resource, vms } from "../state.js";
+import { table } from "../table.js";
+import { NAME } from "../vm/form.js";
+import { announce, awaitJob, restore, restoreCommand } from "../vm/work.js";
+import { badge, card, header, hint, loaded, moment, nothingYet, progress, someVms, vmLink } from "../widgets.js";
+import { newKey } from "./backup-key.js";
+
+/** @typedef {Api["Backup"] & { target: string }} Backup */
+/** @typedef {{ backups: Backup[], failures: string[], hasTargets: boolean }} Listing */
+
+/** Loads the backups of all targets. @type {(vm?: string) => Promise<Listing>} */
+export async function loadBackups(vm) {
+  const [targets, failures] = [await request("GET /v1/targets"), /** @type {string[]} */ ([])];
+  /** @param {Api["TargetView"]} view */
+  async function list({ name: target }) {
+    const failed = (/** @type {Failure} */ error) =>
+      void failures.push(`Target ${target} cannot be listed: ${error.message}`);
+    return ((await requestBackups("GET /v1/targets/{target}/backups", { target, vm }).catch(failed)) ?? []).map(
+      (it) => ({ ...it, target }),
+    );
+  }
+  const backups = (await Promise.all(targets.map(list))).flat();
+  return {
+    backups: backups.sort((a, b) => (b.point?.created_at ?? 0) - (a.point?.created_at ?? 0)),
+    failures,
+    hasTargets: targets.length > 0,
+  };
+}
+
+function openTargetForm() {
+  const fresh = newKey();
+  const file = URL.createObjectURL(
+    new Blob([`# Key of Blixard backups. They cannot be restored without it.\n${fresh}\n`]),
+  );
+  openForm({
+    title: "Add a target for backups",
+    fields: [
+      field("Name", "target", { required: true }),
+      field("S3 bucket, or a folder that all hosts mount", "location", {
+        required: true,
+        placeholder: "s3://bucket/path or /mnt/backups",
+      }),
+      field("URL of the S3 server", "endpoint", { placeholder: "Amazon's" }),
+      field("Region", "region", { placeholder: "us-east-1" }),
+      field("Access key id", "id"),
+      field("Secret access key", "secret", { type: "password" }),
+      h(
+        "div.wide",
+        choice("Encryption", "encryption", [
+          [":new", "with a new key"],
+          [":own", "with the key of earlier backups…"],
+          [":none", "none"],
+        ]),
+      ),
+      h("div.wide.for-own", field("Key", "key", { type: "password", placeholder: "AGE-SECRET-KEY-1…" })),
+      h(
+        "div.wide.for-new.banner.warn",
+        h(
+          "p",
+          h("a", { href: file, download: "blixard-backups.key" }, "Download the key"),
+          ", and keep it outside of the cluster. Without it, the backups are lost with the cluster.",
+        ),
+        checkbox("I have saved the key", "saved"),
+      ),
+    ],
+    submit: "Add",
+    plan({ target, location, endpoint, region, id, secret, encryption, key: own, saved }) {
+      const key = { ":new": fresh, ":own": own.trim() }[encryption];
+      const given = (/** @type {string} */ text) => text.trim() || null;
+      const body = {
+        location,
+        key,
+        endpoint: given(endpoint),
+        region: given(region),
+        access_key_id: given(id),
+        secret_access_key: given(secret),
+      };
+      async function run() {
+        if (encryption === ":new" && !saved)
+          throw new Error("download the key first, and confirm that you have saved it");
+        await request("PUT /v1/targets/{target}", { target }, body);
+      }
+      const flags = [
+        flag("--endpoint", endpoint),
+        flag("--region", region),
+        key === undefined ? "--no-encryption" : ["--key-file", "blixard-backups.key"],
+      ];
+      return {
+        command: command("backup", "target", "add", target || "NAME", location || "LOCATION", flags),
+        run,
+        done: `Target ${target} is added.`,
+      };
+    },
+  });
+}
+
+const targetButton = (/** @type {boolean} */ isMain) =>
+  button("Add target", openTargetForm, { role: "admin", kind: isMain && "primary", picture: "add" });
+
+/** @param {string} name */
+export function backUpButton(name) {
+  async function open() {
+    const targets = await request("GET /v1/targets");
+    if (targets.length === 0) throw new Error("the cluster has no target for backups yet: add one first");
+    openForm({
+      title: `Back up ${name}`,
+      fields: choice(
+        "Target",
+        "target",
+        targets.map((target) => target.name),
+      ),
+      submit: "Back up",
+      plan({ target }) {
+        const line = command("backup", "create", name, "--target", target);
+        const run = async () =>
+          announce(
+            awaitJob(await request("POST /v1/vms/{name}/backups", { name }, { target }), "the backup"),
+            `VM ${name} is backed up.`,
+            line,
+          );
+        return { command: line, run, done: "The backup has begun. The tasks show its progress." };
+      },
+    });
+  }
+  return button("Back up now", open, { kind: "primary", picture: "backup", title: command("backup", "create", name) });
+}
+
+/** @param {Backup} view */
+function openRestoreForm({ id: backup, target, vm_id, vm: oldName, point }) {
+  const own = vms().find(({ id }) => id === vm_id);
+  openForm({
+    title: `Restore ${oldName ?? backup}`,
+    text: `This backup is from ${time(point?.created_at)}.`,
+    fields: field("As a new VM with this name", "name", {
+      placeholder: own ? `no, replace ${own.name}` : `no, as ${oldName}`,
+      ...NAME,
+    }),
+    submit: "Restore",
+    isDestructive: Boolean(own),
+    plan({ name }) {
+      const replaced = name ? undefined : own;
+      const loss = `VM ${own?.name} loses all that it has written since.${own?.desired.power === "on" ? " Its guest is shut down first, and boots again afterwards." : ""}`;
+      /** @param {(content: Content) => void} say */
+      async function run(say) {
+        await requestBackups("POST /v1/targets/{target}/backups/{backup}/image", { target, backup }, (it) =>
+          say(progress("importing its image", it.bytes_done, it.bytes_total)),
+        );
+        await restore(
+          replaced,
+          () =>
+            request("POST /v1/targets/{target}/backups/{backup}/restore", { target, backup }, { name: name || null }),
+          say,
+        );
+      }
+      const line = restoreCommand(
+        replaced,
+        command("backup", "restore", backup, "--target", target, flag("--name", name)),
+      );
+      return {
+        command: line,
+        check: async () => replaced && h("p.banner.warn", loss),
+        run,
+        done: `VM ${name || own?.name || oldName} has the disks of the backup.`,
+      };
+    },
+  });
+}
+
+/** @type {(subject: string, target: string, backup?: string) => Content} */
+function verifyButton(subject, target, backup) {
+  const plan = () => ({
+    command: command("backup", "verify", backup, "--target", target),
+    run: (/** @type {(content: Content) => void} */ say) =>
+      requestBackups("POST /v1/targets/{target}/verify", { target, backup }, (it) =>
+        say(progress("reading", it.bytes_done, it.bytes_total)),
+      ),
+    result: (/** @type {Api["Backup"][]} */ all) =>
+      all.some((it) => it.damage)
+        ? all.map((it) => it.damage && h("p.banner.bad", `Backup ${it.id} of ${it.vm} is damaged: ${it.damage}`))
+        : h("p.banner.good", `${count(all.length, "backup")} checked: nothing is damaged.`),
+  });
+  return button(
+    "Verify",
+    () =>
+      openForm({
+        title: `Verify ${subject}?`,
+        text: "A node reads all content, and compares it with its hashes.",
+        submit: "Verify",
+        plan,
+      }),
+    { subject },
+  );
+}
+
+/** @param {Backup} view */
+function buttons(view) {
+  const [{ id: backup, target }, subject] = [view, `backup ${view.id.slice(0, 8)}`];
+  return [
+    button("Restore", () => openRestoreForm(view), { subject }),
+    verifyButton(subject, target, backup),
+    confirmButton("Delete", subject, "It cannot be undone.", {
+      command: command("backup", "delete", backup, "--target", target),
+      async run(say) {
+        const job = await request("DELETE /v1/targets/{target}/backups/{backup}", { target, backup });
+        if (job) await awaitJob(job, "the deletion", say);
+      },
+      done: "The backup is deleted.",
+      role: "admin",
+    }),
+  ];
+}
+
+/** Returns a function that describes backups. @param {boolean} hasFilter */
+export function backupList(hasFilter) {
+  let hasTargets = true;
+  const list = table({
+    name: "backups",
+    key: (/** @type {Backup} */ it) => `${it.target} ${it.id}`,
+    empty: () =>
+      hasTargets
+        ? nothingYet("backup", "No backups yet. The tab Backups of a VM makes one, or sets a schedule.")
+        : nothingYet(
+            "backup",
+            "Backups need a target: an S3 bucket, or a folder that all hosts mount.",
+            targetButton(false),
+          ),
+    hasFilter,
+    columns: [
+      [
+        "VM",
+        (it) => it.vm,
+        (it) => [it.vm ? vmLink(it.vm) : it.id, it.damage && [" ", badge("damaged"), hint(it.damage)]],
+      ],
+      [
+        "Made",
+        (it) => it.point?.created_at,
+        (it) => [moment(it.point?.created_at), it.is_scheduled && hint("scheduled")],
+      ],
+      ["Target", (it) => it.target],
+      [
+        "Data",
+        (it) => it.point?.data_bytes,
+        (it) => it.point && [bytes(it.point.data_bytes), hint(`${bytes(it.point.added_bytes)} added`)],
+      ],
+      ["Actions", null, buttons],
+    ],
+  });
+  return (/** @type {Listing} */ listing) => {
+    hasTargets = listing.hasTargets;
+    return [listing.failures.map((text) => h("p.banner.bad", text)), list(listing.backups)];
+  };
+}
+
+/** @type {Page} */
+export function backupsPage(signal) {
+  const [backups, list] = [resource(() => loadBackups(), signal, { on: /backup/ }), backupList(true)];
+  const targets = resource(() => request("GET /v1/targets"), signal, { on: /^state$/ });
+  const removeButton = (/** @type {string} */ target) =>
+    confirmButton("Remove", target, "Its backups stay where they are. The cluster forgets its key and credentials.", {
+      command: command("backup", "target", "remove", target),
+      run: () => request("DELETE /v1/targets/{target}", { target }),
+      done: `Target ${target} is removed.`,
+      role: "admin",
+    });
+  const targetList = table({
+    name: "targets",
+    key: (/** @type {Api["TargetView"]} */ it) => it.name,
+    empty: () => null,
+    columns: [
+      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
+      ["Location", (it) => it.location, (it) => [h("code", it.location), hint(it.endpoint)]],
+      ["Encrypted", (it) => (it.is_encrypted ? "yes" : "no")],
+      ["Scheduled for", (it) => it.vms.length, (it) => someVms(it.vms)],
+      ["Actions", null, ({ name }) => [verifyButton(`all on ${name}`, name), removeButton(name)]],
+    ],
+  });
+  return () => [
+    header("Backups", command("backup", "list"), targetButton(true)),
+    Boolean(targets.value?.length) && card("Targets", targetList(targets.value ?? [])),
+    card(null, loaded(backups, list)),
+  ];
+}

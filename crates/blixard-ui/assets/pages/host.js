@@ -1,0 +1,318 @@
+// One host, and the actions on hosts.
+
+import {
+  actionButton,
+  button,
+  checkbox,
+  choice,
+  command,
+  commandLine,
+  confirmButton,
+  field,
+  menu,
+  openForm,
+} from "../actions.js";
+import { request, url } from "../api.js";
+import { historyCard } from "../chart.js";
+import { h } from "../dom.js";
+import { MIB, count, duration, labels, mebibytes, sentence } from "../format.js";
+import { icon } from "../icons.js";
+import { hostName, may, nodes, resource, state, vms } from "../state.js";
+import {
+  badge,
+  card,
+  facts,
+  header,
+  hint,
+  joined,
+  latestEvents,
+  load,
+  loaded,
+  nodeLink,
+  tags,
+  toolCard,
+  vmLink,
+} from "../widgets.js";
+import { vmTable } from "./vms.js";
+
+const HOUR_MS = 3_600_000;
+/** @type {Record<string, number>} */
+const LIFETIMES_MS = { "1h": HOUR_MS, "24h": 24 * HOUR_MS, "7d": 168 * HOUR_MS };
+/** Time after which the checks of a host, and its last figures, are loaded again. */
+export const CHECK_EVERY_MS = 60_000;
+const LISTED_MAX = 20;
+
+/**
+ * Resources of a host: title, field of its capacity, format, and the share of the capacity that a sample uses.
+ * @type {[string, keyof Api["Resources"], (amount: number) => string, (sample: Api["SampleView"], node: Host) => number][]}
+ */
+export const RESOURCES = [
+  ["Processors", "vcpus", String, (sample) => sample.cpu_permille / 1000],
+  ["Memory", "memory_mib", mebibytes, (sample, node) => sample.memory_bytes / MIB / node.capacity.memory_mib],
+  ["Disk", "disk_mib", mebibytes, (sample, node) => sample.disk_bytes / MIB / node.capacity.disk_mib],
+];
+
+/** Describes the use and the reservation of a resource. @type {(node: Host, kind: (typeof RESOURCES)[0], sample?: Api["SampleView"]) => Content} */
+export function hostLoad(node, [, field, format, share], sample) {
+  const [reserved, capacity] = [node.used[field], node.capacity[field]];
+  const used = sample && capacity ? share(sample, node) : null;
+  const text =
+    used != null && (field === "vcpus" ? `${Math.round(100 * used)} % busy` : `${format(used * capacity)} used`);
+  return [
+    load(used && used * capacity, reserved, capacity, text || "use unknown"),
+    hint(`${format(reserved)} of ${format(capacity)} reserved`),
+  ];
+}
+
+/** Loads the figures of a host's last hour. @param {number} node */
+export const lastHour = (node) => request("GET /v1/history", { node, span_s: 3600 });
+
+/** @param {Host} node */
+export function hostState(node) {
+  const cordon = state.cordons.value?.find((it) => it.node === node.id);
+  return [badge(node.state), cordon && [" ", badge(cordon.is_draining ? "draining" : "cordoned")]];
+}
+
+/** Describes what `doctor` has found. @type {(findings: (Api["Finding"] & { node?: number | null })[]) => Content} */
+export function findingList(findings) {
+  const items = findings
+    .slice(0, LISTED_MAX)
+    .map(({ severity, says, advice, node }) =>
+      h(
+        "li",
+        { class: severity === "failure" ? "bad" : "warn" },
+        icon("warn"),
+        h("div", node != null && [nodeLink(node), ": "], sentence(says), advice && hint(sentence(advice))),
+      ),
+    );
+  return h("ul.findings", items.length ? items : h("li.good", icon("good"), "No problems found."));
+}
+
+function openJoinForm() {
+  openForm({
+    title: "Add a host",
+    text: "The host needs Linux with Blixard and QEMU installed. It can be anywhere, also behind a NAT.",
+    fields: [
+      choice("The command is valid for", "ttl", Object.keys(LIFETIMES_MS)),
+      field("Hosts that may use it", "uses", { type: "number", min: 1, value: 1, required: true }),
+    ],
+    submit: "Show the command",
+    plan: ({ ttl, uses }) => ({
+      command: command("cluster", "token", "create", "--ttl", ttl, "--uses", uses),
+      run: () => request("POST /v1/tokens", {}, { ttl_ms: LIFETIMES_MS[ttl], uses: Number(uses) }),
+      result: ({ ticket }) => [
+        h("p", "Run this on the new host, which then appears in the overview. The ticket cannot be shown again."),
+        commandLine(`blixard node --join ${ticket}`),
+      ],
+    }),
+  });
+}
+
+export const joinButton = () => button("Add host", openJoinForm, { role: "admin", picture: "host" });
+
+/** @type {(node: number) => Action} */
+export const uncordon = (node) => ({
+  command: command("cluster", "uncordon", node),
+  run: () => request("DELETE /v1/nodes/{node}/cordon", { node }),
+  done: `Host ${hostName(node)} gets VMs again.`,
+  role: "admin",
+});
+
+/** Describes planned moves. @param {Api["PlannedMove"][]} moves */
+export function moveList(moves) {
+  const item = (/** @type {Api["PlannedMove"]} */ { kind, name, to, mode, obstacle }) =>
+    h(
+      "li",
+      `${sentence(kind)} ${name}`,
+      to != null && ` goes to ${hostName(to)}`,
+      mode && ` (${mode})`,
+      obstacle && hint(sentence(obstacle.reason)),
+    );
+  return moves.length
+    ? h(
+        "ul.changes",
+        moves.slice(0, LISTED_MAX).map(item),
+        moves.length > LISTED_MAX && h("li", `and ${moves.length - LISTED_MAX} more`),
+      )
+    : hint("Nothing has to move.");
+}
+
+/** @param {number} node */
+function openDrainForm(node) {
+  openForm({
+    title: `Drain ${hostName(node)}`,
+    text: "Its VMs, volumes and replicas move to other hosts, and it gets no new ones until you end the cordon.",
+    fields: checkbox("Shut guests down that cannot move live", "cold"),
+    submit: "Drain",
+    plan: ({ cold }) => ({
+      command: command("cluster", "drain", node, cold && "--cold"),
+      check: async () =>
+        moveList((await request("GET /v1/nodes/{node}/drain", { node, allows_cold: Boolean(cold) })).moves),
+      run: () => request("PUT /v1/nodes/{node}/cordon", { node }, { drains: true, allows_cold: Boolean(cold) }),
+      done: "The drain has begun. The tasks show its progress.",
+    }),
+  });
+}
+
+/** @param {number} node */
+function openRemoveForm(node) {
+  const name = hostName(node);
+  openForm({
+    title: `Remove ${name} from the cluster?`,
+    text: "Drain a host that works first. It can return only as a new member.",
+    fields: checkbox("Even if VMs or data are only on this host, and are lost", "force"),
+    submit: "Remove",
+    isDestructive: true,
+    plan: ({ force }) => ({
+      command: command("cluster", "remove", node, force && "--force"),
+      run: () =>
+        request("POST /v1/nodes/{node}/remove", { node }, { force: Boolean(force) }).then(() => (location.hash = "#/")),
+      done: `Host ${name} is removed.`,
+    }),
+  });
+}
+
+/** @param {Host} host */
+function buttons({ id: node, role }) {
+  const [subject, isCordoned] = [hostName(node), state.cordons.value?.some((it) => it.node === node)];
+  /** @type {(words: unknown[], run: Action["run"], done: string, role?: Role) => Action} */
+  const action = (words, run, done, role = "admin") => ({ command: command(words), run, done, role });
+  return [
+    button("Drain", () => openDrainForm(node), { subject, role: "admin", picture: "transfer" }),
+    isCordoned
+      ? actionButton("End cordon", `of ${subject}`, uncordon(node))
+      : actionButton(
+          "Cordon",
+          subject,
+          action(
+            ["cluster", "cordon", node],
+            () => request("PUT /v1/nodes/{node}/cordon", { node }, {}),
+            `Host ${subject} gets no new VMs.`,
+          ),
+        ),
+    menu(
+      subject,
+      role === "voter" &&
+        actionButton(
+          "Transfer leadership",
+          `to ${subject}`,
+          action(
+            ["cluster", "transfer-leader", node],
+            () => request("POST /v1/cluster/leader", {}, { to: node }),
+            `Host ${subject} leads.`,
+          ),
+        ),
+      actionButton(
+        "Free unused image data",
+        `on ${subject}`,
+        action(
+          ["image", "gc", "--node", node],
+          () => request("POST /v1/cache/gc", { node }),
+          "The unused data is deleted.",
+          "operator",
+        ),
+      ),
+      confirmButton(
+        "Restart the router",
+        `of ${subject}`,
+        "Its guests lose their connections to the outside.",
+        action(
+          ["net", "restart", "--node", node],
+          () => request("POST /v1/net/restart", { node }),
+          "The router is replaced.",
+        ),
+        true,
+      ),
+      button("Remove", () => openRemoveForm(node), { subject, role: "admin", kind: "risky" }),
+    ),
+  ];
+}
+
+/** Describes what the loss of a host would do. @param {Api["WhatIfView"]} view */
+function whatIf({ has_majority, vms }) {
+  const item = (/** @type {Api["WhatIfVm"]} */ { name, to, reason, loss_ms }) =>
+    h(
+      "li",
+      vmLink(name),
+      to == null
+        ? [" stays down", reason && hint(sentence(reason))]
+        : [" restarts on ", nodeLink(to), loss_ms != null && `, without its last ${duration(loss_ms)}`],
+    );
+  return [
+    h(
+      "p",
+      has_majority
+        ? "The cluster keeps its majority."
+        : h("strong", "The cluster loses its majority, and accepts no changes."),
+    ),
+    vms.length > 0 &&
+      h(
+        "ul.changes",
+        vms.slice(0, LISTED_MAX).map(item),
+        vms.length > LISTED_MAX && h("li", `and ${count(vms.length - LISTED_MAX, "other VM")}`),
+      ),
+  ];
+}
+
+/** @type {Page} */
+export function hostPage(signal, part) {
+  const id = Number(part);
+  const list = vmTable(signal, () => "No VM is placed on this host.");
+  const history = historyCard((/** @type {number} */ span_s) => url("GET /v1/history", { node: id, span_s }), signal);
+  const again = { afterMs: () => CHECK_EVERY_MS };
+  const [figures, checkup] = [
+    resource(() => lastHour(id), signal, again),
+    resource(() => request("GET /v1/doctor", { node: id }), signal, again),
+  ];
+  const loss = resource(() => request("GET /v1/cluster/what-if", { lose: part }), signal, { on: /^(vm|node) / });
+  const details = (/** @type {Host} */ node) => [
+    h(
+      "div.columns",
+      toolCard(
+        "Details",
+        h("a", { href: `#/logs?node=${id}` }, "Log"),
+        facts({
+          Node: `${id}, ${node.role ?? "joining"}`,
+          "Last contact":
+            node.state === "unreachable" && node.last_contact_ms ? `${duration(node.last_contact_ms)} ago` : null,
+          Version: node.version,
+          Labels: tags(labels(node.labels)),
+          Addresses: joined(node.addresses),
+          Relay: node.relay_url,
+          Key: h("code", node.endpoint_id),
+        }),
+      ),
+      card(
+        "Resources",
+        facts(
+          Object.fromEntries(RESOURCES.map((kind) => [kind[0], hostLoad(node, kind, figures.value?.samples.at(-1))])),
+        ),
+      ),
+    ),
+    h(
+      "div.columns",
+      may("operator") &&
+        card(
+          "Checks",
+          loaded(checkup, (it) => findingList(it.findings.filter(({ severity }) => severity !== "ok"))),
+        ),
+      card("If this host is lost", loaded(loss, whatIf)),
+    ),
+    history(id, { memory_bytes: node.capacity.memory_mib * MIB, disk_bytes: node.capacity.disk_mib * MIB }),
+    card("VMs", list(vms().filter((vm) => vm.node === id))),
+    card(
+      "Latest events",
+      latestEvents(
+        state.events.filter((event) => event.node === id),
+        10,
+      ),
+    ),
+  ];
+  return () => {
+    const node = nodes().find((node) => node.id === id);
+    return [
+      header([hostName(id), " ", node && hostState(node)], command("cluster", "status"), node && buttons(node)),
+      loaded(state.cluster, () => (node ? details(node) : h("p.empty", "The cluster has no such host."))),
+    ];
+  };
+}

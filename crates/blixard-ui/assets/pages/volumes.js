@@ -1,0 +1,188 @@
+// Volumes: disks that outlive their VMs.
+
+import { button, checkbox, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { request } from "../api.js";
+import { h } from "../dom.js";
+import { mebibytes } from "../format.js";
+import { resource, vms } from "../state.js";
+import { natural, table } from "../table.js";
+import { failoverText } from "../vm/actions.js";
+import { redefine } from "../vm/work.js";
+import { badge, card, header, joined, loaded, nodeLink, nothingYet, vmLink } from "../widgets.js";
+
+/** @typedef {Api["VolumeView"]} Volume */
+
+const REPLICAS = { type: "number", min: 0, placeholder: "0" };
+
+/** @type {(volume: string, vm: string) => Promise<unknown>} */
+const attach = (volume, vm) =>
+  redefine(vm, (definition) => (definition.volumes = [...(definition.volumes ?? []), volume]));
+
+/** @param {string} [vm] VM that gets the new volume. */
+export async function openVolumeForm(vm) {
+  const images = (await request("GET /v1/images")).flatMap(({ name, manifest }) => ("disk" in manifest ? [name] : []));
+  openForm({
+    title: vm ? `Add a volume to ${vm}` : "Create a volume",
+    fields: [
+      field("Name", "volume", { required: true }),
+      field("Size", "size", { required: true, placeholder: "100G" }),
+      field("Replicas on other hosts", "replicas", REPLICAS),
+      choice("Content", "image", [["", "empty"], ...images]),
+    ],
+    submit: "Create",
+    plan({ volume, size, replicas, image }) {
+      const body = { size, replicas: Number(replicas), image: image || undefined, only_new: true };
+      const line = command(
+        "volume",
+        "create",
+        volume || "NAME",
+        flag("--size", size),
+        flag("--replicas", replicas),
+        flag("--image", image),
+      );
+      return {
+        command: vm ? `${line} && ${command("volume", "attach", volume || "NAME", vm)}` : line,
+        check: () => request("PUT /v1/volumes/{volume}", { volume }, { ...body, dry_run: true }).then(() => null),
+        run: () => request("PUT /v1/volumes/{volume}", { volume }, body).then(() => vm && attach(volume, vm)),
+        done: `Volume ${volume} is created.`,
+      };
+    },
+  });
+}
+
+/** @param {Volume} view */
+function openChangeForm({ name: volume, size_mib, replicas }) {
+  openForm({
+    title: `Change ${volume}`,
+    text: "A volume only grows. Its guest has to grow the file system.",
+    fields: [
+      field("Size", "size", { required: true, value: size_mib % 1024 ? `${size_mib}M` : `${size_mib / 1024}G` }),
+      field("Replicas on other hosts", "replicas", { ...REPLICAS, value: replicas }),
+    ],
+    submit: "Save",
+    plan: ({ size, replicas }) => ({
+      command: command("volume", "set", volume, "--size", size, "--replicas", Number(replicas)),
+      run: () => request("PUT /v1/volumes/{volume}", { volume }, { size, replicas: Number(replicas) }),
+      done: `Volume ${volume} is changed.`,
+    }),
+  });
+}
+
+/** @param {Volume} view */
+function openAttachForm({ name: volume }) {
+  openForm({
+    title: `Attach ${volume}`,
+    text: "A volume of another host is moved first.",
+    fields: choice(
+      "VM",
+      "vm",
+      vms()
+        .map(({ name }) => name)
+        .sort(natural),
+    ),
+    submit: "Attach",
+    plan: ({ vm }) => ({
+      command: command("volume", "attach", volume, vm),
+      run: () => attach(volume, vm),
+      done: `VM ${vm} gets volume ${volume}.`,
+    }),
+  });
+}
+
+/** @type {(view: Volume, vm: string) => void} */
+function openDetachForm({ name: volume, state }, name) {
+  const isInGuest = state === "attached" || state === "detaching";
+  openForm({
+    title: `Detach ${volume} from ${name}?`,
+    text: "Its data stays.",
+    fields: checkbox("Even if the guest has it mounted, and loses what it has not written", "force"),
+    submit: "Detach",
+    plan({ force }) {
+      async function check() {
+        const { mounts } =
+          isInGuest && !force ? await request("GET /v1/vms/{name}/mounts", { name, volume }) : { mounts: [] };
+        if (!mounts) throw new Error("the guest may have it mounted: no guest agent answers. Stop the VM first");
+        if (mounts.length) throw new Error(`the guest has it mounted at ${mounts.join(", ")}: unmount it first`);
+        return null;
+      }
+      async function run() {
+        await check();
+        await redefine(
+          name,
+          (definition) => (definition.volumes = definition.volumes?.filter((own) => own !== volume)),
+        );
+        if (isInGuest && force) await request("POST /v1/vms/{name}/unplug", { name, volume });
+      }
+      return {
+        command: command("volume", "detach", volume, force && "--force"),
+        check,
+        run,
+        done: `Volume ${volume} is being detached.`,
+      };
+    },
+  });
+}
+
+/** @param {Volume} view */
+function buttons(view) {
+  const { name: volume, vm } = view;
+  return [
+    vm
+      ? button("Detach", () => openDetachForm(view, vm), { subject: volume })
+      : button("Attach", () => openAttachForm(view), { subject: volume }),
+    button("Change", () => openChangeForm(view), { subject: volume }),
+    !vm &&
+      view.copies.length > 0 &&
+      confirmButton("Fail over", volume, "Its newest replica takes its place.", {
+        command: command("volume", "failover", volume),
+        check: async () => failoverText(await request("POST /v1/volumes/{volume}/failover", { volume }, {})),
+        run: () => request("POST /v1/volumes/{volume}/failover", { volume }, { is_confirmed: true }),
+      }),
+    !vm &&
+      confirmButton(
+        "Delete",
+        volume,
+        `This erases ${mebibytes(view.size_mib)}, and its replicas. It cannot be undone.`,
+        {
+          command: command("volume", "delete", volume),
+          run: () => request("DELETE /v1/volumes/{volume}", { volume }),
+          done: `Volume ${volume} is deleted.`,
+        },
+      ),
+  ];
+}
+
+/** @type {(empty: () => Content, hasFilter: boolean) => (volumes: Volume[]) => Content} */
+export const volumeTable = (empty, hasFilter) =>
+  table({
+    name: "volumes",
+    key: (/** @type {Volume} */ it) => it.id,
+    empty,
+    hasFilter,
+    order: "Name",
+    columns: [
+      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
+      ["State", (it) => it.state, (it) => badge(it.state)],
+      ["Size", (it) => it.size_mib, (it) => mebibytes(it.size_mib)],
+      ["VM", (it) => it.vm, (it) => it.vm && vmLink(it.vm)],
+      ["Host", (it) => it.node, (it) => nodeLink(it.node)],
+      [
+        "Replicas",
+        (it) => it.copies.length,
+        (it) => joined(it.copies.map(({ node, state }) => [nodeLink(node), " ", badge(state)])),
+      ],
+      ["Actions", null, buttons],
+    ],
+  });
+
+/** @type {Page} */
+export function volumesPage(signal) {
+  const volumes = resource(() => request("GET /v1/volumes"), signal, { on: /^state$/ });
+  const create = (/** @type {boolean} */ isMain) =>
+    button("Create volume", () => openVolumeForm(), { kind: isMain && "primary", picture: "add" });
+  const list = volumeTable(
+    () => nothingYet("volume", "No volumes yet. A volume is a disk for data, which outlives its VM.", create(false)),
+    true,
+  );
+  return () => [header("Volumes", command("volume", "list"), create(true)), card(null, loaded(volumes, list))];
+}

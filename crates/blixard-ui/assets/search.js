@@ -1,0 +1,107 @@
+// The search over all pages.
+
+import { openDialog } from "./actions.js";
+import { request } from "./api.js";
+import { h, patch } from "./dom.js";
+import { labels } from "./format.js";
+import { icon } from "./icons.js";
+import { hostName, nodes, vms } from "./state.js";
+import { natural } from "./table.js";
+import { vmAddresses, vmState } from "./vm/state.js";
+
+const SHOWN_MAX = 10;
+
+/** @typedef {{ picture: import("./icons.js").IconName, name: string, detail: string, to: string }} Entry */
+
+/** Loads the things that no page keeps. @returns {Promise<Entry[]>} */
+async function otherEntries() {
+  /** @type {(picture: Entry["picture"], kind: string, page: string, list: Promise<{ name: string }[]>) => Promise<Entry[]>} */
+  const named = async (picture, detail, page, list) =>
+    (await list.catch(() => [])).map(({ name }) => ({ picture, name, detail, to: page + encodeURIComponent(name) }));
+  const lists = [
+    named("image", "image", "images?q=", request("GET /v1/images", { stale: true })),
+    named("volume", "volume", "volumes?q=", request("GET /v1/volumes")),
+    named("network", "network", "lans?q=", request("GET /v1/lans")),
+    named("document", "document", "documents/", request("GET /v1/documents")),
+  ];
+  return (await Promise.all(lists)).flat();
+}
+
+/** @param {Entry[]} pages */
+export function openSearch(pages) {
+  /** @type {(vm: Vm) => Entry} */
+  const ofVm = (vm) => {
+    const about = [vmState(vm), vm.node != null && hostName(vm.node), vm.image, ...vmAddresses(vm)];
+    const detail = [...about, ...labels(vm.options?.labels ?? {}), vm.options?.description].filter(Boolean).join(" · ");
+    return { picture: "vm", name: vm.name, detail, to: `vms/${vm.name}` };
+  };
+  /** @type {(node: Host) => Entry} */
+  const ofHost = ({ id, addresses, labels: own }) => {
+    const detail = [`host, node ${id}`, ...labels(own), ...addresses].join(" · ");
+    return { picture: "host", name: hostName(id), detail, to: `nodes/${id}` };
+  };
+  const [dialog, entries] = [openDialog("search"), [...pages, ...nodes().map(ofHost), ...vms().map(ofVm)]];
+  let [text, position] = ["", 0];
+
+  function find() {
+    const words = text.toLowerCase().split(" ").filter(Boolean);
+    const rank = (/** @type {Entry} */ { name }) =>
+      [name === text, name.startsWith(text), name.includes(text), true].indexOf(true);
+    const found = entries.filter((it) => words.every((word) => `${it.name} ${it.detail}`.toLowerCase().includes(word)));
+    return (text ? found.sort((a, b) => rank(a) - rank(b) || natural(a.name, b.name)) : found).slice(0, SHOWN_MAX);
+  }
+
+  /** @param {Entry} entry */
+  function go({ to }) {
+    dialog.close();
+    location.hash = `#/${to}`;
+  }
+
+  function draw() {
+    const found = find();
+    function onkeydown(/** @type {KeyboardEvent} */ event) {
+      const step = { ArrowDown: 1, ArrowUp: found.length - 1 }[event.key];
+      if (step !== undefined) position = (position + step) % (found.length || 1);
+      else if (event.key === "Enter" && found[position]) go(found[position]);
+      else return;
+      event.preventDefault();
+      draw();
+    }
+    function oninput(/** @type {{ target: HTMLInputElement }} */ { target }) {
+      [text, position] = [target.value.trim(), 0];
+      draw();
+    }
+    const items = found.map((entry, index) => {
+      const attributes = { id: `found-${index}`, role: "option", "aria-selected": `${index === position}` };
+      return h(
+        "li",
+        { ...attributes, onclick: () => go(entry) },
+        icon(entry.picture),
+        h("strong", entry.name),
+        h("span.hint", entry.detail),
+      );
+    });
+    const list = {
+      role: "combobox",
+      "aria-expanded": "true",
+      "aria-controls": "found",
+      "aria-activedescendant": `found-${position}`,
+    };
+    const placeholder = "Name, address or label of a VM, host, image, volume or page";
+    patch(
+      dialog,
+      h("h2.unseen", { id: "dialog-title" }, "Search"),
+      h("input", { ...list, "aria-label": "Search", placeholder, oninput, onkeydown }),
+      h("ul", { id: "found", role: "listbox", "aria-label": "Results" }, items),
+      found.length === 0 && h("p.empty", "Nothing matches."),
+    );
+  }
+
+  dialog.onclick = ({ target }) => void (target === dialog && dialog.close());
+  draw();
+  dialog.showModal();
+  otherEntries().then((others) => {
+    entries.push(...others);
+    draw();
+  });
+}

@@ -1,0 +1,252 @@
+// Buttons that start, stop, move, copy and delete VMs.
+
+import {
+  actionButton,
+  button,
+  checkbox,
+  choice,
+  command,
+  confirmButton,
+  field,
+  flag,
+  menu,
+  openForm,
+} from "../actions.js";
+import { failureOf, request } from "../api.js";
+import { h } from "../dom.js";
+import { count, mebibytes, sentence, sum, time } from "../format.js";
+import { hostName } from "../state.js";
+import { ago, hostChoices, meter } from "../widgets.js";
+import { NAME, openEditForm } from "./form.js";
+import { hasReplica, isOff } from "./state.js";
+import { announce, awaitJob, until } from "./work.js";
+
+/** Requests of one action on many VMs that wait at the same time. A browser has six connections. */
+const PARALLEL_MAX = 4;
+const NAMES_SHOWN_MAX = 12;
+
+/** @typedef {(name: string) => Promise<unknown>} Verb */
+/** @satisfies {Record<string, Verb>} */
+const VERBS = {
+  start: (name) => request("POST /v1/vms/{name}/start", { name }),
+  stop: (name) => request("POST /v1/vms/{name}/stop", { name }, {}),
+  restart: (name) => request("POST /v1/vms/{name}/restart", { name }, {}),
+  suspend: (name) => request("POST /v1/vms/{name}/suspend", { name }),
+  delete: (name) => request("DELETE /v1/vms/{name}", { name }),
+};
+
+/** @type {(vm: Vm, verb: keyof typeof VERBS, done: string) => Action} */
+const action = ({ name }, verb, done) => ({
+  command: command("vm", verb, name),
+  run: () => VERBS[verb](name),
+  done: `VM ${name} ${done}.`,
+});
+
+/** @param {Vm} vm */
+export const startButton = (vm) => actionButton("Start", vm.name, action(vm, "start", "starts"), "start");
+
+/** @param {Vm} vm */
+export const powerButton = (vm) =>
+  !vm.desired.deleting &&
+  (isOff(vm)
+    ? startButton(vm)
+    : confirmButton(
+        "Stop",
+        vm.name,
+        "The guest is asked to shut down, and is forced off after 30 s.",
+        action(vm, "stop", "stops"),
+        true,
+      ));
+
+/** Describes what a move would do. @param {Api["MovePlan"]} plan */
+function moveText({ to, mode, disk_mib, expected_pause_ms: pauseMs, notes }) {
+  const how = {
+    live: `The guest continues on ${hostName(to)}`,
+    cold: `The guest is shut down, and boots on ${hostName(to)}`,
+  };
+  const start = mode === "live" || mode === "cold" ? how[mode] : `The VM moves to ${hostName(to)}`;
+  const pause = pauseMs == null ? "" : ` after a pause of about ${pauseMs} ms`;
+  return h(
+    "p.banner.good",
+    `${start}${pause}. Its disks have ${mebibytes(disk_mib)}.`,
+    notes.map((note) => ` ${sentence(note)}.`),
+  );
+}
+
+/** @type {(name: string, plan: Api["MovePlan"]) => Promise<void>} */
+export async function awaitMove(name, { id }) {
+  const ended = await until(async () => {
+    const { active, ended } = await request("GET /v1/vms/{name}/move", { name });
+    return active !== id && (ended?.id === id ? ended : { failure: null });
+  });
+  if (ended?.failure) throw new Error(`the move of ${name} has failed: ${ended.failure}`);
+}
+
+/** @param {Vm} vm */
+function openMoveForm({ name, node }) {
+  openForm({
+    title: `Move ${name}`,
+    fields: [
+      choice("To", "to", [["", "the best host"], ...hostChoices(({ id }) => id !== node)]),
+      checkbox("Shut the guest down for the move", "cold"),
+    ],
+    submit: "Move",
+    plan({ to, cold }) {
+      const body = { to: to ? Number(to) : null, is_cold: Boolean(cold) };
+      const line = command("vm", "migrate", name, flag("--to", to), cold && "--cold");
+      async function run() {
+        const plan = await request("POST /v1/vms/{name}/move", { name }, body);
+        announce(awaitMove(name, plan), `VM ${name} is on ${hostName(plan.to)}.`, line);
+      }
+      const check = async () =>
+        moveText(await request("POST /v1/vms/{name}/move", { name }, { ...body, dry_run: true }));
+      return { command: line, run, check, done: `VM ${name} moves. The tasks show the progress.` };
+    },
+  });
+}
+
+/** Describes what a failover would lose. @param {Api["FailoverView"]} plan */
+export function failoverText({ to, from, point_at, is_current, is_fenced }) {
+  const loss = is_current ? "No data is lost." : `Writes after ${time(point_at)} (${ago(point_at)}) are lost.`;
+  const twice =
+    from != null &&
+    !is_current &&
+    !is_fenced &&
+    ` If ${hostName(from)} is only cut off, its guest still runs: make sure that it is off.`;
+  return h("p.banner.warn", `It continues on ${hostName(to)}. ${loss}`, twice);
+}
+
+/** @param {Vm} vm */
+export const failoverButton = ({ name }) =>
+  confirmButton("Fail over", name, "The VM continues from its newest replica.", {
+    command: command("vm", "failover", name),
+    check: async () => failoverText(await request("POST /v1/vms/{name}/failover", { name }, {})),
+    run: () => request("POST /v1/vms/{name}/failover", { name }, { is_confirmed: true }),
+    done: `VM ${name} continues from its replica.`,
+  });
+
+/** @type {(name: string, snapshot?: string) => void} */
+export function openCloneForm(name, snapshot) {
+  openForm({
+    title: `Clone ${name}`,
+    text: `The clone is a stopped VM on the same host, with a copy of ${snapshot ? `snapshot ${snapshot}` : "the present disks"}.`,
+    fields: field("Name of the clone", "clone", { required: true, value: `${name}-copy`, ...NAME }),
+    submit: "Clone",
+    plan({ clone }) {
+      const line = command("vm", "clone", name, clone, flag("--snapshot", snapshot));
+      async function run() {
+        const job = await request("POST /v1/vms/{name}/clone", { name }, { name: clone, snapshot });
+        announce(awaitJob(job, "the copy"), `VM ${clone} is ready.`, line);
+      }
+      return { command: line, run, done: `VM ${clone} is being copied. The tasks show the progress.` };
+    },
+  });
+}
+
+/** @param {string} name */
+function openRenameForm(name) {
+  openForm({
+    title: `Rename ${name}`,
+    text: "The guest's host name follows at its next start.",
+    fields: field("New name", "renamed", { required: true, value: name, ...NAME }),
+    submit: "Rename",
+    plan: ({ renamed }) => ({
+      command: command("vm", "rename", name, renamed),
+      run: async () =>
+        (location.hash = `#/vms/${(await request("POST /v1/vms/{name}/change", { name }, { name: renamed })).name}`),
+      done: `VM ${name} is now ${renamed}.`,
+    }),
+  });
+}
+
+/** Describes all buttons of a VM's page. @param {Vm} vm */
+export function vmButtons(vm) {
+  const [{ name }, runs] = [vm, vm.phase === "running" && !isOff(vm)];
+  if (vm.desired.deleting) return [];
+  const loss = `This deletes the VM, its snapshots and its disk of ${mebibytes(vm.disk_mib)}, created ${time(vm.created_at)}.`;
+  const remove = {
+    ...action(vm, "delete", "is being deleted"),
+    run: () => VERBS.delete(name).then(() => (location.hash = "#/vms")),
+  };
+  return [
+    powerButton(vm),
+    button("Edit", () => openEditForm(name), { subject: name, picture: "edit" }),
+    button("Move", () => openMoveForm(vm), { subject: name, picture: "transfer" }),
+    menu(
+      name,
+      runs &&
+        confirmButton(
+          "Restart",
+          name,
+          "The guest is asked to shut down, and then boots.",
+          action(vm, "restart", "restarts"),
+          true,
+        ),
+      runs &&
+        confirmButton(
+          "Suspend",
+          name,
+          "Its memory is saved on its host. A start continues it.",
+          action(vm, "suspend", "is being suspended"),
+          true,
+        ),
+      button("Clone", () => openCloneForm(name), { subject: name }),
+      button("Rename", () => openRenameForm(name), { subject: name }),
+      hasReplica(vm) && failoverButton(vm),
+      (vm.phase === "running" || vm.options?.is_suspended) &&
+        confirmButton("Force off", name, "The guest loses data that it has not written.", {
+          command: command("vm", "stop", name, "--force"),
+          run: () => request("POST /v1/vms/{name}/stop", { name }, { timeout_ms: 0 }),
+          done: `VM ${name} is forced off.`,
+        }),
+      confirmButton("Delete", name, `${loss} It cannot be undone.`, remove),
+    ),
+  ];
+}
+
+/** Describes the buttons for selected VMs. @param {Vm[]} vms */
+export function bulkButtons(vms) {
+  const [names, subject] = [vms.map((vm) => vm.name), count(vms.length, "VM")];
+  const listed = names.slice(0, NAMES_SHOWN_MAX).join(", ") + (names.length > NAMES_SHOWN_MAX ? " and others" : "");
+
+  /** @type {(label: string, text: string, verb: Verb, words: string[], isHarmless: boolean) => Content} */
+  function bulk(label, text, verb, words, isHarmless) {
+    /** @param {(content: Content) => void} say */
+    async function run(say) {
+      const [waiting, failures] = [names.values(), /** @type {string[]} */ ([])];
+      let done = 0;
+      async function work() {
+        for (const name of waiting) {
+          await verb(name).catch((error) => failures.push(`${name}: ${failureOf(error).message}`));
+          say(meter(label, ++done, names.length, `${done} of ${names.length}`));
+        }
+      }
+      await Promise.all(Array.from({ length: PARALLEL_MAX }, work));
+      if (failures.length)
+        throw new Error(`${failures.length} of ${subject} failed. ${failures.slice(0, 3).join("; ")}`);
+    }
+    const takesMany = ["start", "stop", "delete"].includes(words[1]);
+    const line = takesMany ? command(words, names) : `for vm in ${names.join(" ")}; do ${command(words)} "$vm"; done`;
+    return confirmButton(
+      label,
+      subject,
+      `${listed}. ${text}`,
+      { command: line, run, done: `${label}: the cluster has accepted it for ${subject}.` },
+      isHarmless,
+    );
+  }
+  const disks = mebibytes(sum(vms, (/** @type {Vm} */ vm) => vm.disk_mib));
+  return [
+    bulk("Start", "", VERBS.start, ["vm", "start"], true),
+    bulk("Stop", "Their guests are asked to shut down.", VERBS.stop, ["vm", "stop"], true),
+    bulk("Restart", "Their guests are asked to shut down, and then boot.", VERBS.restart, ["vm", "restart"], true),
+    bulk("Back up", "", (name) => request("POST /v1/vms/{name}/backups", { name }, {}), ["backup", "create"], true),
+    bulk(
+      "Delete",
+      `This deletes their snapshots, and disks of ${disks}. It cannot be undone.`,
+      VERBS.delete,
+      ["vm", "delete"],
+      false,
+    ),
+  ];
+}

@@ -1,0 +1,174 @@
+// The tabs of a VM with its state and its network.
+
+import { button, choice, command, field, openForm } from "../actions.js";
+import { request, url } from "../api.js";
+import { historyCard } from "../chart.js";
+import { h } from "../dom.js";
+import { MIB, bytes, labels, mebibytes, port, sentence } from "../format.js";
+import { resource, state, usageOfVms } from "../state.js";
+import {
+  ago,
+  badge,
+  card,
+  facts,
+  hint,
+  joined,
+  latestEvents,
+  load,
+  loaded,
+  moment,
+  nodeLink,
+  progress,
+  tags,
+  toolCard,
+} from "../widgets.js";
+import { openEditForm } from "./form.js";
+import { lastReport, protection, vmAddresses, vmState } from "./state.js";
+
+/** @type {(name: string, section: string) => Described} */
+export const editButton = (name, section) =>
+  button("Change", () => openEditForm(name, section), { subject: section.toLowerCase() });
+
+/** @param {Vm} vm */
+function status(vm) {
+  const [transfer, cloudInit] = [vm.live?.transfer, vm.guest?.cloud_init];
+  return facts({
+    State: badge(vmState(vm)),
+    "Last report": lastReport(vm),
+    Reason: vm.reason && sentence(vm.reason),
+    Since: moment(vm.unknown_since ?? vm.since),
+    Host: nodeLink(vm.node),
+    "Image transfer": transfer && progress("fetching", transfer.bytes_done, transfer.bytes_total),
+    "In progress": Boolean(vm.options?.jobs?.length) && h("a", { href: "#/tasks" }, vm.options?.jobs?.join(", ")),
+    Addresses: joined(vmAddresses(vm)),
+    "cloud-init": cloudInit && [
+      cloudInit.is_finished ? "finished" : "running",
+      cloudInit.error && hint(cloudInit.error),
+    ],
+    Image: [vm.image, vm.live?.accelerator && ` (${vm.live.accelerator})`],
+    Description: vm.options?.description,
+    Labels: tags(labels(vm.options?.labels ?? {})),
+    Restarts: vm.restarts || null,
+    "Last exit": vm.live?.last_exit,
+  });
+}
+
+/** @type {(vm: Vm, used: Api["UsageView"] | undefined) => Content} */
+function size(vm, used) {
+  const now = vm.options?.size_until_restart ?? vm;
+  const later = (/** @type {string} */ text) => h("span.badge.warn", `${text} from the next start`);
+  const [cpu, memory] = [used?.cpu_permille, used?.memory_bytes];
+  return facts({
+    Processors: [
+      load(cpu, 0, 1000, [now.vcpus, cpu != null && `, ${Math.round(cpu / 10)} % busy`]),
+      now.vcpus !== vm.vcpus && later(`${vm.vcpus}`),
+    ],
+    Memory: [
+      load(memory, 0, now.memory_mib * MIB, [mebibytes(now.memory_mib), memory != null && `, takes ${bytes(memory)}`]),
+      now.memory_mib !== vm.memory_mib && later(mebibytes(vm.memory_mib)),
+    ],
+    Disk: load(used?.disk_bytes, 0, vm.disk_mib * MIB, [
+      mebibytes(vm.disk_mib),
+      used && `, takes ${bytes(used.disk_bytes)}`,
+    ]),
+  });
+}
+
+/** Describes what the loss of its host does to a VM. @param {Vm} vm */
+function ifHostIsLost(vm) {
+  const { protection: automatic, last_backup: backup, backup_failure: failure } = vm.options ?? {};
+  const outcome = {
+    protected: "It restarts on another host by itself.",
+    "at risk": `It cannot restart by itself: ${automatic?.gap?.reason}; ${automatic?.gap?.advice}.`,
+    replica: "You can continue it from a replica.",
+    backup: "You can restore it from a backup.",
+    none: "Its data is lost with the host: it has no replica and no backup.",
+  };
+  return [
+    h("p", outcome[protection(vm)], backup && ` Its last backup was ${ago(backup.point.created_at)}.`),
+    failure && h("p.banner.bad", `A backup has failed: ${failure.reason}`),
+  ];
+}
+
+/** @type {Tab} */
+export function detailsTab(signal, name) {
+  const placement = resource(() => request("GET /v1/vms/{name}/explain", { name }), signal, {
+    on: /^(vm (placed|deleted|stopped)|node )/,
+  });
+  const history = historyCard(
+    (/** @type {number} */ span_s) => url("GET /v1/vms/{name}/history", { name, span_s }),
+    signal,
+  );
+  const usage = usageOfVms(signal);
+  const verdicts = (/** @type {Api["ExplainView"]} */ { verdicts }) =>
+    h("ul.events", ...verdicts.map(({ node, text }) => h("li", nodeLink(node), h("span", sentence(text)))));
+  return (vm) => [
+    h(
+      "div.columns",
+      card("Status", status(vm)),
+      h(
+        "div.stack",
+        toolCard("Size", editButton(name, "Size"), size(vm, usage.value?.get(vm.id))),
+        toolCard("If its host is lost", editButton(name, "Replicas and backups"), ifHostIsLost(vm)),
+      ),
+    ),
+    vm.node == null
+      ? card("Placement", loaded(placement, verdicts))
+      : history(vm.node, { memory_bytes: vm.memory_mib * MIB, disk_bytes: vm.disk_mib * MIB }),
+    card(
+      "Latest events",
+      latestEvents(
+        state.events.filter((event) => event.vm === name),
+        10,
+      ),
+    ),
+  ];
+}
+
+/** @param {string} name */
+function openReachForm(name) {
+  openForm({
+    title: `May ${name} connect?`,
+    fields: [
+      field("To the VM", "to", { required: true }),
+      field("Port", "port", { type: "number", min: 1, max: 65_535, placeholder: "any" }),
+      choice("Protocol", "protocol", ["tcp", "udp"]),
+    ],
+    submit: "Explain",
+    plan({ to, port, protocol }) {
+      const ports = port ? `${port}/${protocol}` : null;
+      return {
+        command: command("net", "explain", name, (to || "VM") + (ports ? `:${ports}` : "")),
+        run: () => request("GET /v1/vms/{name}/reach", { name, to, ports }),
+        result: ({ is_allowed, reason, advice }) =>
+          h("p.banner", { class: is_allowed ? "good" : "warn" }, sentence(reason), advice && hint(sentence(advice))),
+      };
+    },
+  });
+}
+
+/** @type {Tab} */
+export const networkTab = (_, name) => (vm) => {
+  const own = vm.options?.network;
+  const lans = (vm.options?.lans ?? []).map(({ network, ip, mac }) =>
+    h("div", h("span.name", network), ` ${ip ?? "DHCP"}, ${mac}`),
+  );
+  const buttons = [
+    own && button("Explain a connection", () => openReachForm(name), { role: "viewer" }),
+    editButton(name, "Network"),
+  ];
+  return toolCard(
+    "Network",
+    buttons,
+    facts({
+      Network: own ? ["private, as ", h("code", `${name}.internal`)] : "a NAT of its own",
+      Addresses: joined(vmAddresses(vm)),
+      "Published ports": tags(own?.publish ?? vm.publish.map(port)),
+      "Other VMs":
+        own &&
+        (own.isolate ? ["may not connect", own.allow.length > 0 && [", except ", tags(own.allow)]] : "may connect"),
+      "May reach outside": own?.outbound,
+      "Cards in LANs": lans.length > 0 && lans,
+    }),
+  );
+};

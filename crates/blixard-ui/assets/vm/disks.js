@@ -1,0 +1,187 @@
+// The tabs of a VM with its volumes, CDs, replicas, snapshots and backups.
+
+import { actionButton, button, choice, command, confirmButton, field, openForm } from "../actions.js";
+import { request } from "../api.js";
+import { backUpButton, backupList, loadBackups } from "../pages/backups.js";
+import { openVolumeForm, volumeTable } from "../pages/volumes.js";
+import { h } from "../dom.js";
+import { bytes, duration, time } from "../format.js";
+import { resource } from "../state.js";
+import { table } from "../table.js";
+import { badge, facts, hint, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
+import { openCloneForm } from "./actions.js";
+import { editButton } from "./details.js";
+import { adjust, announce, awaitJob, redefine, restore, restoreCommand } from "./work.js";
+
+const REPLICAS_EVERY_MS = 3000;
+const CONSISTENCY = {
+  stopped: "stopped",
+  frozen: "file systems frozen",
+  crash: "running, as after a power loss",
+  unknown: "unknown",
+};
+
+/** Returns the images in the drives. A VM that was created from a CD has a drive for that. @type {(vm: Vm, definition: Definition) => Api["CdDrive"][]} */
+const drivesOf = (vm, { hardware, image }) =>
+  hardware?.cds?.length ? hardware.cds : vm.options?.boot_mode.cdrom ? [{ image }] : [];
+
+/** @type {(vm: Vm, index: number, image?: string) => Action} */
+function changeCd(vm, index, image) {
+  async function run() {
+    const defined = await redefine(vm.name, (definition) => {
+      const cds = [...drivesOf(vm, definition)];
+      cds[index] = { image };
+      definition.hardware = { ...definition.hardware, cds };
+    });
+    if (defined.differences.some(({ applies }) => applies !== "now")) return;
+    const adjusted = await adjust(defined.vm);
+    if ("failure" in adjusted && adjusted.failure)
+      throw new Error(`the guest does not have it yet: ${adjusted.failure}`);
+  }
+  const line = command("vm", "cd", image ? "insert" : "eject", vm.name, image, "--drive", index + 1);
+  return { command: line, run, done: `CD drive ${index + 1} of ${vm.name} ${image ? `has ${image}` : "is empty"}.` };
+}
+
+/** @type {(vm: Vm, index: number, isNew: boolean) => Promise<void>} */
+async function openCdForm(vm, index, isNew) {
+  const images = (await request("GET /v1/images")).filter(({ kind }) => kind === "disk").map(({ name }) => name);
+  const text = ["The page Images adds an ISO.", isNew && " The guest gets a new drive at its next start."];
+  openForm({
+    title: "Insert a CD",
+    text,
+    fields: choice("Image", "image", images),
+    submit: "Insert",
+    plan: ({ image }) => changeCd(vm, index, image),
+  });
+}
+
+/** @type {Tab} */
+export function disksTab(signal, name) {
+  const read = resource(() => request("GET /v1/definitions/{name}", { name, stale: true }), signal, { on: /^state$/ });
+  const afterMs = (/** @type {unknown[]} */ all) => all.length > 0 && REPLICAS_EVERY_MS;
+  const replicas = resource(() => request("GET /v1/vms/{name}/replicas", { name }), signal, { on: /^state$/, afterMs });
+  const volumes = volumeTable(() => "It has no volumes. A volume is a further disk, which outlives its VM.", false);
+  const copies = table({
+    name: "replicas",
+    key: (/** @type {Api["ReplicaView"]} */ copy) => copy.node,
+    empty: () => "It has no replicas. With one, it outlives its host.",
+    columns: [
+      ["Host", (copy) => copy.node, (copy) => nodeLink(copy.node)],
+      ["State", (copy) => copy.state, (copy) => [badge(copy.state), copy.delay && hint(copy.delay)]],
+      ["Age", (copy) => copy.age_ms, (copy) => (copy.age_ms == null ? null : duration(copy.age_ms))],
+      [
+        "Lacks",
+        (copy) => copy.bytes_at_risk,
+        (copy) =>
+          copy.state === "copying"
+            ? progress("copying", copy.bytes_done, copy.bytes_total)
+            : copy.bytes_at_risk == null
+              ? null
+              : bytes(copy.bytes_at_risk),
+      ],
+    ],
+  });
+  return (vm) => {
+    const drives = read.value ? drivesOf(vm, read.value.definition) : [];
+    const drive = (/** @type {Api["CdDrive"]} */ { image }, /** @type {number} */ index) => {
+      const subject = `drive ${index + 1}`;
+      const buttons = [
+        button("Insert", () => openCdForm(vm, index, false), { subject }),
+        image && actionButton("Eject", subject, changeCd(vm, index)),
+      ];
+      return [`Drive ${index + 1}`, h("div.toolbar", image ?? "empty", h("div.buttons", buttons))];
+    };
+    return [
+      toolCard(
+        "Volumes",
+        button("Add volume", () => openVolumeForm(name), { picture: "add" }),
+        volumes(vm.options?.volumes ?? []),
+      ),
+      toolCard(
+        "CDs",
+        button("Add drive", () => openCdForm(vm, drives.length, true), { picture: "add" }),
+        drives.length ? facts(Object.fromEntries(drives.map(drive))) : h("p.empty", "It has no CD drives."),
+      ),
+      toolCard("Replicas", editButton(name, "Replicas and backups"), loaded(replicas, copies)),
+    ];
+  };
+}
+
+/** @param {string} name */
+function openSnapshotForm(name) {
+  openForm({
+    title: `Take a snapshot of ${name}`,
+    text: "It saves the disks on the VM's host, without the memory. A running guest continues.",
+    fields: field("Name", "snapshot", { required: true, value: time(Date.now()).replaceAll(/\D/g, "-") }),
+    submit: "Take snapshot",
+    plan({ snapshot }) {
+      const line = command("vm", "snapshot", "create", name, snapshot);
+      async function run() {
+        const job = await request("PUT /v1/vms/{name}/snapshots/{snapshot}", { name, snapshot });
+        announce(awaitJob(job, "the snapshot"), `VM ${name} has the snapshot ${snapshot}.`, line);
+      }
+      return { command: line, run, done: "The snapshot has begun. The tasks show its progress." };
+    },
+  });
+}
+
+/** @type {(vm: Vm, snapshot: Api["Snapshot"]) => Content} */
+function snapshotButtons(vm, { name: snapshot, point }) {
+  const { name } = vm;
+  const loss = `The VM loses all that it has written since ${time(point.created_at)}.`;
+  return [
+    confirmButton(
+      "Restore",
+      snapshot,
+      [loss, vm.desired.power === "on" && " Its guest is shut down first, and boots again afterwards."],
+      {
+        command: restoreCommand(vm, command("vm", "snapshot", "restore", name, snapshot)),
+        run: (say) =>
+          restore(vm, () => request("POST /v1/vms/{name}/snapshots/{snapshot}/restore", { name, snapshot }), say),
+        done: `VM ${name} has the disks of snapshot ${snapshot}.`,
+      },
+    ),
+    button("Clone", () => openCloneForm(name, snapshot), { subject: snapshot }),
+    confirmButton("Delete", snapshot, "The VM and its other snapshots stay as they are. It cannot be undone.", {
+      command: command("vm", "snapshot", "delete", name, snapshot),
+      run: () => request("DELETE /v1/vms/{name}/snapshots/{snapshot}", { name, snapshot }),
+      done: `Snapshot ${snapshot} is deleted.`,
+    }),
+  ];
+}
+
+/** @type {Tab} */
+export function snapshotsTab(signal, name) {
+  const points = resource(() => request("GET /v1/vms/{name}/points", { name }), signal, { on: /^state$/ });
+  /** @type {Vm} */
+  let shown;
+  const list = table({
+    name: "snapshots",
+    key: (/** @type {Api["Snapshot"]} */ it) => it.point.id,
+    empty: () => nothingYet("snapshot", "No snapshots yet. Take one before a risky change."),
+    columns: [
+      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
+      ["Taken", (it) => it.point.created_at, (it) => moment(it.point.created_at)],
+      ["Guest", (it) => CONSISTENCY[it.point.consistency]],
+      ["Added", (it) => it.point.added_bytes, (it) => bytes(it.point.added_bytes)],
+      ["Actions", null, (it) => snapshotButtons(shown, it)],
+    ],
+  });
+  return (vm) => {
+    shown = vm;
+    const take = button("Take snapshot", () => openSnapshotForm(name), { picture: "snapshot", kind: "primary" });
+    return toolCard(
+      "Snapshots",
+      take,
+      loaded(points, ({ snapshots }) => list(snapshots.toReversed())),
+    );
+  };
+}
+
+/** @type {Tab} */
+export function backupsTab(signal, name) {
+  const backups = resource(() => loadBackups(name), signal, { on: /backup/ });
+  const list = backupList(false);
+  return () =>
+    toolCard("Backups", [editButton(name, "Replicas and backups"), backUpButton(name)], loaded(backups, list));
+}

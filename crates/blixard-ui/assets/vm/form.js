@@ -1,0 +1,245 @@
+// The forms that create and change a VM. The node checks them while the user types.
+
+import { checkbox, choice, command, field, flag, openForm, textField } from "../actions.js";
+import { failureOf, request } from "../api.js";
+import { h } from "../dom.js";
+import { quote, sentence } from "../format.js";
+import { importImage, loadCatalog, openImportForm } from "../imports.js";
+import { hint, hostChoices } from "../widgets.js";
+import { PROPERTIES, SECTIONS, WINDOWS, itemsOf, valuesOf, withValues } from "./properties.js";
+import { createAsReleased, needsUpgrade } from "./released.js";
+import { adjust } from "./work.js";
+
+/** @typedef {import("./properties.js").Property} Property */
+
+export const NAME = {
+  pattern: "[a-z0-9]([a-z0-9\\-]*[a-z0-9])?",
+  maxlength: 63,
+  title: "Lower-case letters, digits and -",
+};
+/** @type {Record<Api["Applies"], string>} */
+const APPLIES = {
+  now: "now",
+  next_start: "at the next start",
+  first_boot: "at a first boot only",
+  next_placement: "when it is placed anew",
+  never: "never",
+  unknown: "later",
+};
+
+const loadTargets = () =>
+  request("GET /v1/targets").then(
+    (all) => all.map((target) => target.name),
+    () => [],
+  );
+const size = (/** @type {number | null | undefined} */ mib) => (mib ? (mib % 1024 ? `${mib}M` : `${mib / 1024}G`) : "");
+const changed = (/** @type {Values} */ before, /** @type {Values} */ values) =>
+  PROPERTIES.filter(({ flag }) => flag in before && (values[flag] ?? "") !== before[flag]);
+
+/** Describes the fields of those properties that have a value. @type {(values: Values, targets: string[], opened?: string) => Content} */
+function fieldsOf(values, targets, opened) {
+  /** @param {Property} property */
+  function input({ label, flag: name, kind, hint: placeholder, choices = [] }) {
+    const value = values[name];
+    if (kind === "switch") return checkbox(label, name, Boolean(value));
+    if (kind === "lines" || kind === "area") return textField(label, name, value, kind === "area" ? 5 : 2);
+    if (choices === "hosts") return choice(label, name, [["", "any"], ...hostChoices()], value);
+    if (choices === "targets") return choice(label, name, [["", "none"], ...targets], value);
+    return kind === "choice"
+      ? choice(label, name, choices, value)
+      : field(label, name, { value, placeholder, type: kind === "number" && kind });
+  }
+  return Object.entries(SECTIONS).map(([title, properties], index) => {
+    const inputs = properties.filter(({ flag }) => flag in values).map(input);
+    return index ? h("details.wide", { open: title === opened }, h("summary", title), h("div.fields", inputs)) : inputs;
+  });
+}
+
+/** Returns the flags that give a property its value, or nothing if there are none. @type {(property: Property, before: string, text: string, isNew: boolean) => string[] | undefined} */
+function flagsOf(property, before, text, isNew) {
+  const name = `--${property.flag}`;
+  if (isNew && property.flag === "login") return ["--no-login"];
+  if (property.set === "none") return undefined;
+  if (property.kind === "switch" || ["true", "false"].includes(text))
+    return [text && text !== "false" ? name : `${name}=off`];
+  if (!text.trim()) return undefined;
+  if (!["words", "pairs", "lines"].includes(property.kind ?? "")) return flag(name, text.trim());
+  const items = itemsOf(property, text);
+  const old = property.set === "replaces" ? [] : itemsOf(property, before);
+  return old.every((item) => items.includes(item))
+    ? items.flatMap((item) => (old.includes(item) ? [] : flag(name, item)))
+    : undefined;
+}
+
+/** Returns the command for a form: flags if they can say it, or else the whole definition. @type {(words: string[], before: Values, values: Values, definition: Definition) => string} */
+function commandOf(words, before, values, definition) {
+  const flags = changed(before, values).map((it) =>
+    flagsOf(it, before[it.flag], values[it.flag] ?? "", words[1] === "create"),
+  );
+  if (flags.every(Boolean)) return command(words.slice(0, 5), flags, words.slice(5));
+  const file = quote(JSON.stringify({ vms: [definition] }));
+  return `printf %s ${file} | ${command("apply", "-f", "-", words.includes("--no-start") && "--no-start")}`;
+}
+
+/** @type {(differences: Api["Difference"][]) => Content} */
+const differenceList = (differences) =>
+  h(
+    "ul.changes",
+    differences.map(({ property, from, to, applies, note }) =>
+      h(
+        "li",
+        h("code", property),
+        ` ${from} → ${to} `,
+        h("span.badge", { class: applies === "now" ? "good" : "warn" }, APPLIES[applies]),
+        note && hint(sentence(note)),
+      ),
+    ),
+  );
+const warningList = (/** @type {string[]} */ warnings) => warnings.map((text) => h("p.banner.warn", sentence(text)));
+
+/** Sets fields, except those that the user has changed. @type {(form: HTMLFormElement, values: Values, edited: Set<string>) => void} */
+function preset(form, values, edited) {
+  for (const [name, value] of Object.entries(values).filter(([name]) => !edited.has(name))) {
+    const input = /** @type {HTMLInputElement} */ (form.elements.namedItem(name));
+    if (input.type === "checkbox") input.checked = Boolean(value);
+    else input.value = value;
+  }
+}
+
+/** @param {string} [wanted] Name of the image. */
+export async function openCreateForm(wanted) {
+  const [images, whole, targets] = await Promise.all([
+    request("GET /v1/images"),
+    loadCatalog().catch(() => []),
+    loadTargets(),
+  ]);
+  const catalog = whole.filter(({ name }) => images.every((image) => image.name !== name));
+  const first = wanted ?? images[0]?.name ?? (catalog.find(({ name }) => name === "debian") ?? catalog[0])?.name;
+  if (!first) return openImportForm();
+
+  const isCd = (/** @type {string} */ name) => images.find((image) => image.name === name)?.boot_mode?.cdrom;
+  /** Returns the values that suit an image and a system. @type {(image: string, system?: string) => Values} */
+  function suited(image, system) {
+    const [entry, disk] = [
+      whole.find(({ name }) => name === image),
+      images.find(({ name }) => name === image)?.manifest,
+    ];
+    const imageMib = disk && "disk" in disk ? Math.ceil(disk.disk.virtual_bytes / 2 ** 20) : 0;
+    const listed = catalog.some((it) => it === entry) || imageMib > 1024 ? entry : undefined;
+    const sizes = {
+      vcpus: "1",
+      memory: size(listed?.memory_mib ?? 512),
+      disk: size(listed?.disk_mib && Math.max(listed.disk_mib, imageMib)),
+    };
+    const others = Object.fromEntries(Object.keys(WINDOWS).map((name) => [name, empty[name]]));
+    return system === "windows" ? WINDOWS : { ...others, ...sizes, ...(isCd(image) && { memory: "2G", disk: "20G" }) };
+  }
+  const [empty, edited] = [valuesOf({ name: "", image: "" }), new Set()];
+  /** @type {[string, string][]} */
+  const downloads = catalog.map(({ name, description }) => [name, `${name} (download: ${description})`]);
+
+  openForm({
+    title: "Create a VM",
+    fields: [
+      field("Name", "name", { required: true, ...NAME }),
+      choice("Image", "image", [...images.map((image) => image.name), ...downloads], first),
+      fieldsOf({ ...empty, ...suited(first) }, targets),
+      choice("Choose the hardware for", "os", [
+        ["", "Linux"],
+        ["windows", "Windows"],
+      ]),
+      checkbox("Start at once", "start", true),
+    ],
+    submit: "Create",
+    onInput(form, name) {
+      const values = /** @type {Values} */ (Object.fromEntries(new FormData(form)));
+      if (name === "image" || name === "os") preset(form, suited(values.image, values.os), edited);
+      else edited.add(name);
+      if (name === "cloud-init") preset(form, { login: values[name] ?? "" }, new Set());
+    },
+    plan(values) {
+      const { name, image } = values;
+      const definition = withValues({ name, image }, changed(empty, values), values);
+      const [body, isDownload] = [
+        { definition, only_new: true, start: Boolean(values.start) },
+        catalog.some((it) => it.name === image),
+      ];
+      const words = ["vm", "create", name || "NAME", "--image", image, ...(values.start ? [] : ["--no-start"])];
+      const line = commandOf(words, empty, values, definition);
+
+      async function check() {
+        if (isDownload) return hint(`The image ${image} is downloaded first.`);
+        const checked = request("PUT /v1/definitions/{name}", { name }, { ...body, dry_run: true });
+        const warnings = await checked.then(
+          (it) => it.warnings,
+          (error) => (needsUpgrade(error) ? [] : Promise.reject(error)),
+        );
+        return warningList(warnings);
+      }
+      /** @param {(content: Content) => void} say */
+      async function run(say) {
+        if (isDownload && (await request("GET /v1/images")).every((it) => it.name !== image))
+          await importImage(image, { source: image }, say);
+        try {
+          await request("PUT /v1/definitions/{name}", { name }, body);
+        } catch (error) {
+          if (!needsUpgrade(failureOf(error))) throw error;
+          await createAsReleased(definition, body.start, changed(empty, values), failureOf(error));
+        }
+        const tab = isCd(image) || values.cdrom || !values.login ? "screen" : "shell";
+        location.hash = `#/vms/${name}/${values.start ? tab : ""}`;
+      }
+      return {
+        command: isDownload ? `${command("image", "import", image)} && ${line}` : line,
+        check,
+        run,
+        done: `VM ${name} is created.`,
+      };
+    },
+  });
+}
+
+/** @type {(name: string, section?: string) => Promise<void>} */
+export async function openEditForm(name, section) {
+  const [{ definition: original, id, revision }, targets] = await Promise.all([
+    request("GET /v1/definitions/{name}", { name }),
+    loadTargets(),
+  ]);
+  const before = valuesOf(original);
+  PROPERTIES.filter((property) => property.isFixed).forEach(({ flag }) => delete before[flag]);
+  // A text area has only LF as its line end.
+  before["user-data"] = before["user-data"].replaceAll(/\r\n?/g, "\n");
+
+  openForm({
+    title: `Edit ${name}`,
+    fields: fieldsOf(before, targets, section),
+    submit: "Save",
+    plan(values) {
+      const definition = withValues(original, changed(before, values), values);
+      const put = (/** @type {boolean} */ dry_run) =>
+        request("PUT /v1/definitions/{name}", { name }, { definition, id, revision, dry_run });
+      async function run() {
+        const defined = await put(false);
+        return { ...defined, adjusted: await adjust(defined.vm) };
+      }
+      /** @param {Awaited<ReturnType<typeof run>>} answer */
+      function result({ differences, vm, adjusted }) {
+        const hasGrown = vm?.phase === "running" && !("not_resized" in adjusted && adjusted.not_resized);
+        const shown = differences.map((it) =>
+          hasGrown && ["vcpus", "memory"].includes(it.property)
+            ? { ...it, applies: /** @type {const} */ ("now"), note: null }
+            : it,
+        );
+        const failure = "failure" in adjusted && adjusted.failure;
+        return [
+          h("p", shown.length ? "The VM is changed." : "The VM has these values already."),
+          differenceList(shown),
+          warningList(failure ? [`not yet changed in the running guest: ${failure}`] : []),
+        ];
+      }
+      const check = () =>
+        put(true).then(({ differences, warnings }) => [differenceList(differences), warningList(warnings)]);
+      return { command: commandOf(["vm", "set", name], before, values, definition), check, run, result };
+    },
+  });
+}

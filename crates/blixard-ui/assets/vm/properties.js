@@ -1,0 +1,349 @@
+// The properties of a VM's definition, as the fields of its form.
+
+/**
+ * @typedef {object} Property
+ * @property {DefinitionPath} path Place in the definition. A list of disks or cards stands for its first or main one.
+ * @property {string} label
+ * @property {string} flag Flag of `vm create`, and the name of the field.
+ * @property {"text" | "number" | "switch" | "choice" | "words" | "pairs" | "lines" | "area"} [kind]
+ * @property {string} [hint] Value that applies while the field is empty, or an example.
+ * @property {import("../actions.js").Choice[] | "hosts" | "targets"} [choices]
+ * @property {boolean} [isOn] Value of a switch that the definition leaves out.
+ * @property {boolean} [isInLan] True for a property of the card in the first LAN.
+ * @property {boolean} [isFixed] True if it cannot change after the creation.
+ * @property {"replaces" | "none"} [set] How the flag of `vm set` changes a list, or "none" if no flag has this effect.
+ */
+
+/** @type {import("../actions.js").Choice[]} */
+const ON_OFF = [
+  ["", "default"],
+  ["true", "on"],
+  ["false", "off"],
+];
+
+/** Properties by their section. @type {Record<string, Property[]>} */
+export const SECTIONS = {
+  Size: [
+    { path: "vcpus", label: "Processors", flag: "vcpus", kind: "number", hint: "1" },
+    { path: "memory", label: "Memory", flag: "memory", hint: "512M" },
+    { path: "disks.size", label: "Disk", flag: "disk", hint: "size of the image" },
+    { path: "placement.node", label: "Host", flag: "node", kind: "choice", choices: "hosts" },
+  ],
+  General: [
+    { path: "description", label: "Description", flag: "description" },
+    { path: "labels", label: "Labels", flag: "label", kind: "pairs", hint: "team=shop tier=web" },
+    {
+      path: "restart",
+      label: "Restart when it ends",
+      flag: "restart",
+      hint: "on-failure, on-failure:3, always, never",
+    },
+    { path: "volumes", label: "Volumes", flag: "volume", kind: "words", hint: "names of volumes" },
+    { path: "protect", label: "Refuse to delete it", flag: "protect", kind: "switch" },
+    {
+      path: "cdrom",
+      label: "Install from the image as a CD",
+      flag: "cdrom",
+      kind: "switch",
+      isFixed: true,
+      set: "none",
+    },
+  ],
+  "First boot": [
+    {
+      path: "first_boot.ssh_keys",
+      label: "Public ssh keys, one in each line",
+      flag: "ssh-key",
+      kind: "lines",
+      set: "replaces",
+    },
+    { path: "first_boot.user_data", label: "User data for cloud-init", flag: "user-data", kind: "area", set: "none" },
+    {
+      path: "first_boot.files",
+      label: "Files from documents, as PATH=doc:DOCUMENT/KEY",
+      flag: "config-file",
+      kind: "lines",
+      set: "replaces",
+    },
+    {
+      path: "first_boot.enabled",
+      label: "Configure it with cloud-init",
+      flag: "cloud-init",
+      kind: "switch",
+      isOn: true,
+    },
+    {
+      path: "first_boot.login",
+      label: "Prepare the shell of root",
+      flag: "login",
+      kind: "switch",
+      isOn: true,
+      set: "none",
+    },
+  ],
+  Network: [
+    {
+      path: "network_cards.network",
+      label: "Network",
+      flag: "net",
+      kind: "choice",
+      choices: [["", "default"], "private", "user"],
+      set: "none",
+    },
+    {
+      path: "network_cards.publish",
+      label: "Published ports",
+      flag: "publish",
+      kind: "words",
+      hint: "8080:80 53:53/udp@all",
+    },
+    {
+      path: "network_cards.outbound",
+      label: "May reach outside",
+      flag: "outbound",
+      kind: "choice",
+      choices: [["", "all"], "internet", "none"],
+    },
+    {
+      path: "network_cards.allow",
+      label: "If isolated, allow",
+      flag: "allow",
+      kind: "words",
+      hint: "web:5432 tier=app",
+    },
+    { path: "network_cards.isolate", label: "Isolate it from other VMs", flag: "isolate", kind: "switch" },
+    { path: "network_cards.mac", label: "MAC address", flag: "main-mac", hint: "random", set: "none" },
+    {
+      path: "network_cards",
+      label: "Further cards in LANs",
+      flag: "lans",
+      kind: "words",
+      hint: "names of LANs",
+      set: "none",
+    },
+    {
+      path: "network_cards.ip",
+      label: "Address in the first LAN",
+      flag: "ip",
+      hint: "DHCP, or 192.168.1.50/24",
+      isInLan: true,
+    },
+    { path: "network_cards.gateway", label: "Gateway in the first LAN", flag: "gateway", isInLan: true },
+    { path: "network_cards.mac", label: "MAC address in the first LAN", flag: "mac", hint: "random", isInLan: true },
+  ],
+  "Replicas and backups": [
+    { path: "replicas", label: "Replicas on other hosts", flag: "replicas", kind: "number", hint: "0" },
+    { path: "rpo", label: "Their highest age", flag: "rpo", hint: "30s" },
+    { path: "ha", label: "Restart it elsewhere if its host is lost", flag: "ha", kind: "switch" },
+    { path: "max_loss", label: "Most writes that this may lose", flag: "max-loss", hint: "5m" },
+    { path: "priority", label: "Priority of such restarts", flag: "priority", kind: "number", hint: "0" },
+    { path: "backup.target", label: "Scheduled backups to", flag: "backup", kind: "choice", choices: "targets" },
+    { path: "backup.every", label: "Schedule", flag: "every", hint: "daily, hourly, daily@02:30, 6h" },
+    { path: "backup.keep", label: "Keep", flag: "keep", hint: "7d,4w,6mo" },
+  ],
+  Placement: [
+    {
+      path: "placement.require",
+      label: "Labels that its host needs",
+      flag: "require",
+      kind: "pairs",
+      hint: "disk=ssd",
+      set: "replaces",
+    },
+    { path: "placement.anti_affinity", label: "Group on different hosts", flag: "anti-affinity" },
+    {
+      path: "placement.strategy",
+      label: "Prefer",
+      flag: "strategy",
+      kind: "choice",
+      choices: [
+        ["", "the emptiest host"],
+        ["pack", "the fullest host"],
+      ],
+    },
+    {
+      path: "on_host_shutdown",
+      label: "When its host shuts down",
+      flag: "on-host-shutdown",
+      kind: "choice",
+      choices: [["", "shut down"], "suspend"],
+    },
+    {
+      path: "lazy",
+      label: "Boot before the image has arrived",
+      flag: "lazy",
+      kind: "choice",
+      choices: ON_OFF,
+      set: "none",
+    },
+  ],
+  Hardware: [
+    {
+      path: "firmware",
+      label: "Firmware",
+      flag: "firmware",
+      kind: "choice",
+      choices: [
+        ["", "what the image needs"],
+        ["bios", "BIOS"],
+        ["uefi", "UEFI"],
+      ],
+    },
+    { path: "hardware.secure_boot", label: "Secure Boot", flag: "secure-boot", kind: "choice", choices: ON_OFF },
+    {
+      path: "hardware.disk_bus",
+      label: "Disk bus",
+      flag: "disk-bus",
+      kind: "choice",
+      choices: [["", "virtio"], "scsi", "sata", "nvme"],
+    },
+    {
+      path: "network_cards.model",
+      label: "Network card",
+      flag: "net-model",
+      kind: "choice",
+      choices: [["", "virtio"], "e1000e"],
+    },
+    {
+      path: "hardware.cds.image",
+      label: "CD drives",
+      flag: "cd",
+      kind: "words",
+      hint: "names of images, or none",
+      set: "replaces",
+    },
+    {
+      path: "hardware.boot",
+      label: "Boot first from",
+      flag: "boot",
+      kind: "choice",
+      choices: [
+        ["", "disk"],
+        ["cd", "CD"],
+      ],
+    },
+    { path: "cpu", label: "Processor model", flag: "cpu", hint: "host, cluster, EPYC-Rome" },
+    { path: "hardware.uuid", label: "UUID", flag: "uuid", hint: "random" },
+    {
+      path: "hardware.disk_bandwidth",
+      label: "Disk data in a second",
+      flag: "disk-bandwidth",
+      hint: "no limit, or 100M",
+    },
+    {
+      path: "hardware.disk_iops",
+      label: "Disk operations in a second",
+      flag: "disk-iops",
+      kind: "number",
+      hint: "no limit",
+    },
+    { path: "hardware.balloon", label: "Return free memory", flag: "balloon", kind: "choice", choices: ON_OFF },
+    { path: "hardware.tpm", label: "TPM 2.0", flag: "tpm", kind: "switch" },
+    { path: "screen", label: "Screen and tablet", flag: "screen", kind: "switch" },
+    { path: "hardware.local_time", label: "Clock in local time", flag: "local-time", kind: "switch" },
+    { path: "hardware.hyperv", label: "Hyper-V enlightenments", flag: "hyperv", kind: "switch" },
+    { path: "hardware.huge_pages", label: "Huge pages", flag: "huge-pages", kind: "switch" },
+  ],
+};
+
+export const PROPERTIES = Object.values(SECTIONS).flat();
+
+/** Values of the fields for Windows, as `--os windows` sets them. @type {Values} */
+export const WINDOWS = {
+  vcpus: "2",
+  memory: "4G",
+  disk: "64G",
+  firmware: "uefi",
+  "secure-boot": "true",
+  "disk-bus": "sata",
+  "net-model": "e1000e",
+  balloon: "false",
+  tpm: "on",
+  screen: "on",
+  "local-time": "on",
+  hyperv: "on",
+  "cloud-init": "",
+  login: "",
+};
+
+const isLan = (/** @type {Api["CardDefinition"]} */ { network }) => !["private", "user"].includes(network ?? "private");
+
+/**
+ * Returns the object that has a property, and the key of that. Adds what is missing on the way.
+ * @type {(definition: Definition, property: Property) => [Record<string, any>, string]}
+ */
+function placeOf(definition, { path, isInLan }) {
+  const [first, second] = path.split(".");
+  const cards = (definition.network_cards ??= [{}]);
+  if (first === "network_cards") return [cards.find((card) => isLan(card) === Boolean(isInLan)) ?? {}, second];
+  if (first === "disks") return [((definition.disks ??= [])[0] ??= { size: "" }), second];
+  /** @type {Record<string, any>} */
+  const all = definition;
+  return second ? [(all[first] ??= {}), second] : [all, first];
+}
+
+/** Returns the text of each property's field. @param {Definition} original */
+export function valuesOf(original) {
+  const definition = structuredClone(original);
+  /** @param {Property} property */
+  function text(property) {
+    const [owner, key] = placeOf(definition, property);
+    const value = owner[key];
+    if (property.flag === "lans")
+      return definition.network_cards
+        ?.filter(isLan)
+        .map((card) => card.network)
+        .join(" ");
+    if (property.flag === "cd") return definition.hardware?.cds?.map((drive) => drive.image ?? "none").join(" ");
+    if (property.kind === "switch") return (value ?? property.isOn) ? "on" : "";
+    if (property.kind === "pairs")
+      return Object.entries(value ?? {})
+        .map((pair) => pair.join("="))
+        .map((pair) => (/[\s"]/.test(pair) ? JSON.stringify(pair) : pair))
+        .join(" ");
+    return Array.isArray(value) ? value.join(property.kind === "lines" ? "\n" : " ") : value;
+  }
+  return Object.fromEntries(PROPERTIES.map((property) => [property.flag, String(text(property) ?? "")]));
+}
+
+/** Splits the text of a list. A word with blanks stands in double quotes. @type {(property: Property, text: string) => string[]} */
+export function itemsOf({ kind }, text) {
+  if (kind === "lines")
+    return text
+      .split("\n")
+      .map((line) => line.trim())
+      .filter(Boolean);
+  const unquoted = (/** @type {string} */ word) =>
+    /^".*"$/.test(word) ? word.slice(1, -1).replaceAll(/\\(.)/g, "$1") : word;
+  return (text.match(/"(?:\\.|[^"\\])*"|\S+/g) ?? []).map(unquoted);
+}
+
+/** Returns a definition in which the properties have the values of their fields. @type {(original: Definition, properties: Property[], values: Values) => Definition} */
+export function withValues(original, properties, values) {
+  const definition = structuredClone(original);
+  for (const property of properties) {
+    const [text, [owner, key]] = [values[property.flag] ?? "", placeOf(definition, property)];
+    const [items, cards] = [itemsOf(property, text), definition.network_cards ?? []];
+    if (property.flag === "lans") {
+      // An installer configures the first card. A guest that has booted names its cards by their order.
+      const model = cards.find((card) => !isLan(card))?.model;
+      const added = items
+        .filter((name) => !cards.some((card) => card.network === name))
+        .map((network) => ({ network, model }));
+      const kept = cards.filter((card) => !isLan(card) || items.includes(card.network ?? ""));
+      definition.network_cards = original.network_cards ? [...kept, ...added] : [...added, ...kept];
+    } else if (property.flag === "net-model") cards.forEach((card) => (card.model = text || undefined));
+    else if (property.flag === "cd") owner[key] = items.map((image) => (image === "none" ? {} : { image }));
+    else if (property.kind === "switch") owner[key] = Boolean(text);
+    else if (!text.trim()) delete owner[key];
+    else if (property.kind === "pairs")
+      owner[key] = Object.fromEntries(items.map((pair) => pair.split(/=(.*)/s, 2).concat("")));
+    else if (property.kind === "words" || property.kind === "lines") owner[key] = items;
+    else if (property.kind === "number" || property.choices === "hosts") owner[key] = Number(text);
+    else if (property.choices === ON_OFF) owner[key] = text === "true";
+    else owner[key] = property.kind === "area" ? text : text.trim();
+  }
+  if (!definition.backup?.target) delete definition.backup;
+  if (!definition.disks?.[0]?.size) delete definition.disks;
+  return definition;
+}

@@ -1,0 +1,68 @@
+// Creates a VM with the requests of release 0.2.0, in a cluster that is not upgraded yet.
+
+import { request } from "../api.js";
+
+const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
+/** Fields of the form that these requests have. */
+const FLAGS = ["vcpus", "memory", "disk", "node", "publish", "ssh-key", "user-data", "screen"];
+
+/** Returns true for the fault of a node or a cluster without definitions. Older releases have no kind for it. @param {Failure} error */
+export const needsUpgrade = (error) =>
+  /no such request in this API|the API has no such path|needs feature level/.test(error.message);
+
+/** @param {string | undefined} text */
+function mebibytes(text) {
+  if (text && !/^\d+[MGT]$/.test(text)) throw new Error(`${text} is no size: write it as 512M or 4G`);
+  return text ? parseInt(text, 10) * 1024 ** "MGT".indexOf(text.slice(-1)) : null;
+}
+
+/** @type {(text: string) => Api["PublishedPort"]} */
+function publishedPort(text) {
+  const match = PORT.exec(text);
+  if (!match) throw new Error(`${text} is no port to publish: write HOST_PORT:GUEST_PORT, as in 8080:80`);
+  const [, address = null, host, guest, protocol] = match;
+  return {
+    host_address: address,
+    host_port: Number(host),
+    guest_port: Number(guest),
+    protocol: protocol === "udp" ? "udp" : "tcp",
+  };
+}
+
+/**
+ * @param {Definition} definition
+ * @param {boolean} start
+ * @param {import("./properties.js").Property[]} given Properties that the user has set.
+ * @param {Failure} refusal The cluster's answer to the definition.
+ */
+export async function createAsReleased(definition, start, given, refusal) {
+  const { name, image, vcpus = 1, screen, first_boot: seed } = definition;
+  const newer = given.find(({ flag }) => !FLAGS.includes(flag));
+  if (newer) throw new Error(`"${newer.label}" needs an upgraded cluster: ${refusal.message}`);
+  // Such a node does not check them.
+  if (seed?.ssh_keys?.join().includes("PRIVATE KEY"))
+    throw new Error("this is a private key: paste the file that ends in .pub");
+
+  await request(
+    "POST /v1/vms",
+    {},
+    {
+      name,
+      image,
+      vcpus,
+      memory_mib: mebibytes(definition.memory) ?? 512,
+      disk_mib: mebibytes(definition.disks?.[0].size),
+      node: definition.placement?.node,
+      publish: definition.network_cards?.[0].publish?.map(publishedPort),
+      seed: { user_data: seed?.user_data ?? null, ssh_keys: seed?.ssh_keys ?? [] },
+      start: start && !screen,
+    },
+  );
+  if (!screen) return;
+  // A screen is no field of the first request. This leaves no VM behind if it is refused.
+  await request("POST /v1/vms/{name}/change", { name }, { screen }).catch(async (error) => {
+    await request("DELETE /v1/vms/{name}", { name });
+    throw error;
+  });
+  if (start) await request("POST /v1/vms/{name}/start", { name });
+}
