@@ -388,7 +388,7 @@ fn each_change_requires_its_role() {
     .concat();
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
-    for _ in 0..2_000 {
+    for _ in 0..4_000 {
         let change = generator::change().new_tree(&mut runner).unwrap().current();
         let word = format!("{change:?}").split(|c: char| !c.is_alphanumeric()).next().unwrap().to_owned();
         let least = match &change {

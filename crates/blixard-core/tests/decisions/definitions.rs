@@ -70,7 +70,9 @@ fn each_change_says_when_it_applies_and_keeps_the_placement() {
         let mut state = running();
         let placement = state.vms[&vm_id(1)].placement;
         assert_eq!(redefine(&mut state, fields.clone()), Ok(vec![(property.to_owned(), applies)]));
-        assert_eq!(*state.definition(&state.vms[&vm_id(1)]), web(fields));
+        let mut expected = web(fields);
+        expected.hardware.balloon = Some(true);
+        assert_eq!(*state.definition(&state.vms[&vm_id(1)]), expected);
         assert_eq!((state.vms[&vm_id(1)].placement, state.vms[&vm_id(1)].desired.run), (placement, 1));
     }
 }

@@ -147,6 +147,11 @@ impl World {
             if self.state.moves.active.get(&id).is_some_and(|it| it.stage == MoveStage::Stopped) {
                 continue;
             }
+            // Files of an earlier placement keep a guest from getting a new disk, as in `reconcile`.
+            let mut departures = self.state.moves.departures.values();
+            if !self.state.is_disk_made(id) && departures.any(|it| it.at.node == node && it.disks.contains(&own)) {
+                continue;
+            }
             // The third VM is never started.
             if !self.state.is_disk_made(id) && id != vm_id(3) {
                 self.write(node, own);
@@ -387,48 +392,62 @@ fn the_rpo_is_read_as_people_write_it() {
     assert_eq!(["0s", "25h", "30", "1.5m", "-1s", "4294967295h"].map(read), [const { None }; 6]);
 }
 
+/// Takes steps of a kind with two arguments each, and then deletes everything. `run_guests` compares each disk with
+/// what was written last, and a duty fails if its file is missing.
+fn play(steps: &[(u8, u8, u8)]) {
+    let mut world = World::with_replica();
+    for (kind, a, b) in steps.iter().copied() {
+        let node = NodeId(b.into());
+        match kind {
+            0 => world.create_vm(a, None),
+            1 => drop(world.ask(define(a, 100 * u64::from(b), b % 3))),
+            2 | 3 => drop(world.edit(a, |vm| vm.volumes.push(name(b % 3 + 1)))),
+            4 => drop(world.edit(a, |vm| drop(vm.volumes.pop()))),
+            5 => drop(world.edit(a, |vm| vm.replicas = b % 3)),
+            6 if b == 1 => drop(world.ask(Change::DeleteVm(vm_id(a)))),
+            6 if b == 2 => drop(world.ask(Change::DeleteVolume(disk(a)))),
+            7 | 8 => drop(world.fail_over(DiskId::of_vm(vm_id(a)), node.0)),
+            9 => drop(world.fail_over(disk(a), node.0)),
+            10 if a == 1 && b > 1 => drop(world.ask(Change::RemoveNode { node, force: true })),
+            11 => world.away = (a == 1).then_some(node).into_iter().collect(),
+            12..16 => world.lead(),
+            16 => drop(world.edit(a, |vm| vm.placement.node = None)),
+            17 | 18 => drop(world.begin_move(a, node.0, false)),
+            19 if a == 1 => drop(world.ask(Change::Move(MoveChange::Drain(node, true)))),
+            19 => drop(world.ask(Change::Move(MoveChange::Uncordon(node)))),
+            _ => world.work(node, a.into()),
+        }
+    }
+
+    world.away.clear();
+    (1..5).for_each(|node| drop(world.ask(Change::Move(MoveChange::Uncordon(NodeId(node))))));
+    world.settle();
+    assert!(
+        world.state.moves.active.is_empty() && world.state.moves.departures.is_empty(),
+        "{:?}",
+        (&world.state.moves, &world.state.storage)
+    );
+    assert_eq!(&world.state.storage.promotions, &Default::default());
+    let vms: Vec<VmId> = world.state.vms.keys().copied().collect();
+    vms.into_iter().try_for_each(|vm| world.ask(Change::DeleteVm(vm)).map(drop)).unwrap();
+    world.settle();
+    let volumes: Vec<DiskId> = world.state.storage.volumes.keys().copied().collect();
+    volumes.into_iter().try_for_each(|volume| world.ask(Change::DeleteVolume(volume)).map(drop)).unwrap();
+    world.settle();
+    assert_eq!(&world.state.storage, &Default::default());
+    assert!(world.replicas.keys().all(|(node, _)| !world.state.nodes.contains_key(node)));
+}
+
+#[test]
+fn a_vm_may_return_to_its_old_node_when_the_new_one_is_removed_after_a_move() {
+    play(&[(0, 2, 1), (13, 1, 1), (17, 2, 3), (25, 3, 3), (23, 3, 1), (15, 2, 3), (20, 1, 3), (14, 2, 1), (10, 1, 3)]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// `run_guests` compares each disk with what was written last, and a duty fails if its file is missing.
     #[test]
     fn no_order_of_requests_and_duties_loses_or_leaves_a_disk(steps in prop::collection::vec((0..34_u8, 1..4_u8, 1..5_u8), 200)) {
-        let mut world = World::with_replica();
-        for (kind, a, b) in steps {
-            let node = NodeId(b.into());
-            match kind {
-                0 => world.create_vm(a, None),
-                1 => drop(world.ask(define(a, 100 * u64::from(b), b % 3))),
-                2 | 3 => drop(world.edit(a, |vm| vm.volumes.push(name(b % 3 + 1)))),
-                4 => drop(world.edit(a, |vm| drop(vm.volumes.pop()))),
-                5 => drop(world.edit(a, |vm| vm.replicas = b % 3)),
-                6 if b == 1 => drop(world.ask(Change::DeleteVm(vm_id(a)))),
-                6 if b == 2 => drop(world.ask(Change::DeleteVolume(disk(a)))),
-                7 | 8 => drop(world.fail_over(DiskId::of_vm(vm_id(a)), node.0)),
-                9 => drop(world.fail_over(disk(a), node.0)),
-                10 if a == 1 && b > 1 => drop(world.ask(Change::RemoveNode { node, force: true })),
-                11 => world.away = (a == 1).then_some(node).into_iter().collect(),
-                12..16 => world.lead(),
-                16 => drop(world.edit(a, |vm| vm.placement.node = None)),
-                17 | 18 => drop(world.begin_move(a, node.0, false)),
-                19 if a == 1 => drop(world.ask(Change::Move(MoveChange::Drain(node, true)))),
-                19 => drop(world.ask(Change::Move(MoveChange::Uncordon(node)))),
-                _ => world.work(node, a.into()),
-            }
-        }
-
-        world.away.clear();
-        (1..5).for_each(|node| drop(world.ask(Change::Move(MoveChange::Uncordon(NodeId(node))))));
-        world.settle();
-        prop_assert!(world.state.moves.active.is_empty() && world.state.moves.departures.is_empty(), "{:?}", (&world.state.moves, &world.state.storage));
-        prop_assert_eq!(&world.state.storage.promotions, &Default::default());
-        let vms: Vec<VmId> = world.state.vms.keys().copied().collect();
-        vms.into_iter().try_for_each(|vm| world.ask(Change::DeleteVm(vm)).map(drop)).unwrap();
-        world.settle();
-        let volumes: Vec<DiskId> = world.state.storage.volumes.keys().copied().collect();
-        volumes.into_iter().try_for_each(|volume| world.ask(Change::DeleteVolume(volume)).map(drop)).unwrap();
-        world.settle();
-        prop_assert_eq!(&world.state.storage, &Default::default());
-        prop_assert!(world.replicas.keys().all(|(node, _)| !world.state.nodes.contains_key(node)));
+        play(&steps);
     }
 }
