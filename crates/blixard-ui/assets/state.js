@@ -204,3 +204,9 @@ export function hostName(id) {
   }
   return names.get(all)?.get(id) || `node ${id}`;
 }
+
+/** Replaces "node 2" in a text of a node with the name of the host. @param {string} text */
+export const withHostNames = (text) =>
+  text.replaceAll(/(?<![\w-])node (\d+)\b/gi, (words, id) =>
+    hostName(Number(id)) === `node ${id}` ? words : hostName(Number(id)),
+  );

@@ -4,7 +4,7 @@ import { commandLine, problem } from "./actions.js";
 import { h } from "./dom.js";
 import { NONE, bytes, duration, sentence, time } from "./format.js";
 import { icon } from "./icons.js";
-import { hostName, nodes } from "./state.js";
+import { hostName, nodes, withHostNames } from "./state.js";
 
 const TONES = {
   good: ["ready", "running", "valid", "done", "live", "protected", "attached", "whole"],
@@ -90,6 +90,6 @@ export function loaded({ value, error }, view) {
 export function latestEvents(events, length) {
   const items = events
     .slice(0, length)
-    .map((it) => h("li", { key: it.number }, moment(it.at), h("span", sentence(it.text))));
+    .map((it) => h("li", { key: it.number }, moment(it.at), h("span", withHostNames(sentence(it.text)))));
   return items.length ? h("ul.events", items) : h("p.empty", "No events.");
 }

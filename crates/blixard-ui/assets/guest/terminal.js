@@ -16,7 +16,10 @@ const colour = (/** @type {number} */ rgb) => `#${rgb.toString(16).padStart(6, "
 const span = (/** @type {Span} */ [text, cells, ink, paper, styles]) =>
   h(
     "span",
-    { class: styles.join(" "), style: `width:${cells}ch;color:${colour(ink)};background:${colour(paper)}` },
+    {
+      class: styles.join(" "),
+      style: `width:calc(${cells} * var(--cell));color:${colour(ink)};background:${colour(paper)}`,
+    },
     text,
   );
 
@@ -138,9 +141,9 @@ export function terminal(label, signal, [columnsMin, rowsMin]) {
       while (lines.children.length < frame.rows) lines.append(element(h("div")));
       for (const [row, spans] of Object.entries(frame.lines)) patch(lines.children[Number(row)], spans.map(span));
       const [column, row] = frame.cursor ?? [0, 0];
-      input.style.cssText = `left:${column}ch;top:${row}lh`;
+      input.style.cssText = `left:calc(${column} * var(--cell));top:${row}lh`;
       cursor.style.cssText = `${input.style.cssText};opacity:${frame.cursor ? 1 : 0}`;
-      lines.style.width = `${frame.columns}ch`;
+      lines.style.width = `calc(${frame.columns} * var(--cell))`;
       requestAnimationFrame(() => send("drawn"));
     },
     buttons: () => [

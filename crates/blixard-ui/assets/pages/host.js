@@ -17,7 +17,7 @@ import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
 import { MIB, count, duration, labels, mebibytes, sentence } from "../format.js";
 import { icon } from "../icons.js";
-import { hostName, may, nodes, resource, state, vms } from "../state.js";
+import { hostName, may, nodes, resource, state, vms, withHostNames } from "../state.js";
 import {
   badge,
   card,
@@ -82,7 +82,12 @@ export function findingList(findings) {
         "li",
         { class: severity === "failure" ? "bad" : "warn" },
         icon("warn"),
-        h("div", node != null && [nodeLink(node), ": "], sentence(says), advice && hint(sentence(advice))),
+        h(
+          "div",
+          node != null && [nodeLink(node), ": "],
+          withHostNames(sentence(says)),
+          advice && hint(sentence(advice)),
+        ),
       ),
     );
   return h("ul.findings", items.length ? items : h("li.good", icon("good"), "No problems found."));

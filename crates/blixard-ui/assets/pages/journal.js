@@ -5,7 +5,7 @@ import { command } from "../actions.js";
 import { url } from "../api.js";
 import { h } from "../dom.js";
 import { sentence, time } from "../format.js";
-import { ENTRIES_MAX, prepend, state, stream } from "../state.js";
+import { ENTRIES_MAX, prepend, state, stream, withHostNames } from "../state.js";
 import { table } from "../table.js";
 import { badge, card, header, loaded, moment } from "../widgets.js";
 
@@ -20,7 +20,7 @@ export function eventsPage() {
     columns: [
       TIME,
       ["Kind", (event) => event.kind, (event) => h("span.tag.whole", event.kind)],
-      ["Event", (event) => sentence(event.text)],
+      ["Event", (event) => withHostNames(sentence(event.text))],
       ["By", (event) => event.by],
     ],
   });

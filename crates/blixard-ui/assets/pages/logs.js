@@ -89,7 +89,16 @@ export function logsPage(signal) {
         "Message",
         (line) => line.message,
         (line) =>
-          h("div.message", line.guest && [vmLink(line.guest), ": "], line.message, hint(labels(line.fields).join(" "))),
+          h(
+            "div.message",
+            line.guest && [vmLink(line.guest), ": "],
+            line.message,
+            hint(
+              labels(line.fields)
+                .filter((it) => it !== `vm=${line.guest}`)
+                .join(" "),
+            ),
+          ),
       ],
     ],
   });

@@ -68,7 +68,12 @@ function map(rows, selected, select) {
   function point({ node, x, y }) {
     const onclick = () => select(node.id === selected ? null : node.id);
     const onkeydown = (event) => [" ", "Enter"].includes(event.key) && (event.preventDefault(), onclick());
-    const note = [node.role === "leader" && "leader", node.state !== "ready" && node.state, node.labels.site];
+    const note = [
+      node.name,
+      node.role === "leader" && "leader",
+      node.state !== "ready" && node.state,
+      node.labels.site,
+    ];
     const button = { role: "button", tabindex: 0, "aria-pressed": `${node.id === selected}` };
     return h(
       "g.node",

@@ -70,8 +70,8 @@ function outage({ id, last_contact_ms: silentMs }) {
     h(
       "p",
       h("strong", nodeLink(id), " does not answer"),
-      silentMs != null && ` since ${duration(silentMs)}`,
-      `. ${count(running, "VM")} on other hosts ${running === 1 ? "runs" : "run"} on.`,
+      silentMs != null && ` (no contact for ${duration(silentMs)})`,
+      `. ${count(running, "VM")} on other hosts still ${running === 1 ? "runs" : "run"}.`,
     ),
     own.length > 0 &&
       h("p", "If it is only cut off, its guests still run. Check its power, its network and its service."),
@@ -242,7 +242,8 @@ export function overviewPage(signal) {
         (node) => [
           h("span.name", nodeLink(node.id)),
           hint(`node ${node.id}, ${node.role ?? "joining"}`),
-          labels(node.labels).length > 0 && tags(labels(node.labels).filter((it) => !it.startsWith("name="))),
+          Object.keys(node.labels).some((key) => key !== "name") &&
+            tags(labels(node.labels).filter((it) => !it.startsWith("name="))),
         ],
       ],
       ["State", (node) => node.state, hostState],
@@ -286,12 +287,13 @@ export function overviewPage(signal) {
           ),
         ),
       totals(usage.value),
-      toolCard("Hosts", cluster.nodes.length > 1 && rebalanceButton(), hosts(cluster.nodes)),
+
       h(
         "div.columns",
         cluster.vms > 0 && card("If a host is lost", ifHostIsLost(copy.value)),
         may("operator") && card("Checks", loaded(checkups, checks)),
       ),
+      toolCard("Hosts", cluster.nodes.length > 1 && rebalanceButton(), hosts(cluster.nodes)),
       card("Latest events", latestEvents(state.events, 6)),
     ]),
   ];

@@ -4,7 +4,7 @@ import { button, choice, command, field, openForm } from "../actions.js";
 import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
-import { MIB, bytes, labels, mebibytes, port, sentence } from "../format.js";
+import { MIB, bytes, count, labels, mebibytes, port, sentence } from "../format.js";
 import { resource, state, usageOfVms } from "../state.js";
 import {
   ago,
@@ -25,9 +25,9 @@ import {
 import { openEditForm } from "./form.js";
 import { lastReport, protection, vmAddresses, vmState } from "./state.js";
 
-/** @type {(name: string, section: string) => Described} */
-export const editButton = (name, section) =>
-  button("Change", () => openEditForm(name, section), { subject: section.toLowerCase() });
+/** @type {(name: string, section: string, title?: string) => Described} */
+export const editButton = (name, section, title = "Change") =>
+  button(title, () => openEditForm(name, section), { subject: section.toLowerCase() });
 
 /** @param {Vm} vm */
 function status(vm) {
@@ -60,7 +60,7 @@ function size(vm, used) {
   const [cpu, memory] = [used?.cpu_permille, used?.memory_bytes];
   return facts({
     Processors: [
-      load(cpu, 0, 1000, [now.vcpus, cpu != null && `, ${Math.round(cpu / 10)} % busy`]),
+      load(cpu, 0, 1000, [count(now.vcpus, "processor"), cpu != null && `, ${Math.round(cpu / 10)} % busy`]),
       now.vcpus !== vm.vcpus && later(`${vm.vcpus}`),
     ],
     Memory: [

@@ -183,5 +183,9 @@ export function backupsTab(signal, name) {
   const backups = resource(() => loadBackups(name), signal, { on: /backup/ });
   const list = backupList(false);
   return () =>
-    toolCard("Backups", [editButton(name, "Replicas and backups"), backUpButton(name)], loaded(backups, list));
+    toolCard(
+      "Backups",
+      [editButton(name, "Replicas and backups", "Schedule"), backUpButton(name)],
+      loaded(backups, list),
+    );
 }

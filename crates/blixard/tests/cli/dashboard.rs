@@ -169,7 +169,20 @@ fn a_browser_walks_through_all_pages() {
     run_shown_command(&env, &browser);
     browser.sees("tbody", "a=b c");
     assert!(run(&["export", "cache"]).stdout.contains("tpm: true"));
-    run(&["vm", "create", "ci", "--image", "debian", "--memory", "48M", "--disk", "16M", "--count", "10", "--no-start"]);
+    run(&[
+        "vm",
+        "create",
+        "ci",
+        "--image",
+        "debian",
+        "--memory",
+        "48M",
+        "--disk",
+        "16M",
+        "--count",
+        "10",
+        "--no-start",
+    ]);
     find_and_delete_many(&browser);
     upload_an_image(&env, &browser);
 
