@@ -59,12 +59,20 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         results.goals.extend(Goal::at_least(&what, ours.ratio(&bbr), GOAL_FRACTION));
         results.all.extend([ours, bbr, cubic]);
     }
+    measure_writes(request, "", ROUND_TRIP, &mut results)?;
+    measure_writes(request, "near hosts: ", Duration::ZERO, &mut results)?;
+    Ok(results)
+}
+
+/// Measures writes on idle uplinks and on full ones. `prefix` starts the name of each result.
+fn measure_writes(request: &Request, prefix: &str, round_trip: Duration, results: &mut Results) -> Result<()> {
+    let of = |what: &str, unit| Samples::of(&format!("{prefix}{what}"), unit);
     let [mut idle, mut busy] =
-        ["a write on idle uplinks, p50", "a write while an image is sent, p50"].map(|what| Samples::of(what, "ms"));
-    let mut elections = Samples::of("elections while an image is sent", "");
+        ["a write on idle uplinks, p50", "a write while an image is sent, p50"].map(|what| of(what, "ms"));
+    let mut elections = of("elections while an image is sent", "");
     for run in 1..=request.runs {
         let rate_mbit = Some(UPLINK_MBIT);
-        let link = Link { delay: ROUND_TRIP / 4, rate_mbit, queue: Some(UPLINK_QUEUE), ..Link::default() };
+        let link = Link { delay: round_trip / 4, rate_mbit, queue: Some(UPLINK_QUEUE), ..Link::default() };
         let (lab, hosts, mut cluster) = far_apart(request, 3, link)?;
         cluster.wait_for_voters(1, 3, 3)?;
         let term = |cluster: &Cluster| cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/term");
@@ -83,11 +91,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         cluster.shut_down()?;
         println!("bench: run {run}: {}", Samples::newest_values(&[&idle, &busy, &elections]));
     }
-    let what = "a write while an image is sent, as a multiple of one on idle uplinks";
-    results.goals.extend(Goal::at_most(what, busy.ratio(&idle), GOAL_TIMES));
-    results.goals.extend(Goal::at_most("elections while an image is sent", elections.max(), 0.0));
+    let what = format!("{prefix}a write while an image is sent, as a multiple of one on idle uplinks");
+    results.goals.extend(Goal::at_most(&what, busy.ratio(&idle), GOAL_TIMES));
+    results.goals.extend(Goal::at_most(&format!("{prefix}elections while an image is sent"), elections.max(), 0.0));
     results.all.extend([idle, busy, elections]);
-    Ok(results)
+    Ok(())
 }
 
 /// Starts a cluster whose nodes have their own simulated hosts, each behind the given link.

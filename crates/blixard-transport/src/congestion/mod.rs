@@ -5,6 +5,7 @@
 //!
 //! For bulk data, three corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), its window
 //! shrinks when packets queue up on the path (`queue_limit.rs`), and it lowers its estimate only on a full path.
+//! The limit of the queue also applies to CUBIC, because a short path can be slow too.
 
 mod loss_allowance;
 mod queue_limit;
@@ -51,7 +52,7 @@ impl ControllerFactory for ByDistance {
     }
 }
 
-/// Corrections of BBR for bulk data.
+/// Corrections for bulk data.
 #[derive(Debug, Clone, Copy)]
 struct Bulk {
     losses: LossAllowance,
@@ -89,7 +90,7 @@ impl AdaptiveController {
         if !self.is_near && shortest < NEAR {
             let mut config = CubicConfig::default();
             config.initial_window(self.controller.window().max(self.controller.initial_window()));
-            (self.controller, self.is_near, self.bulk) = (Arc::new(config).build(now, self.mtu), true, None);
+            (self.controller, self.is_near) = (Arc::new(config).build(now, self.mtu), true);
         }
     }
 }
@@ -117,7 +118,7 @@ impl Controller for AdaptiveController {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
-        let has_room = self.bulk.is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
+        let has_room = !self.is_near && self.bulk.is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
         self.controller.on_end_acks(now, in_flight, app_limited || has_room, largest);
     }
 
@@ -126,7 +127,7 @@ impl Controller for AdaptiveController {
     }
 
     fn on_packet_lost(&mut self, bytes: u16, number: u64, now: Instant) {
-        if !self.bulk.as_mut().is_some_and(|bulk| bulk.losses.covers(bytes.into())) {
+        if self.is_near || !self.bulk.as_mut().is_some_and(|bulk| bulk.losses.covers(bytes.into())) {
             self.controller.on_packet_lost(bytes, number, now);
         }
     }
@@ -212,6 +213,24 @@ mod tests {
         chosen.choose(now, Duration::ZERO);
         assert!(uses::<Cubic>(&chosen));
         assert_eq!(chosen.window(), 1 << 20);
+    }
+
+    #[test]
+    fn a_queue_limits_bulk_data_on_a_short_path() {
+        let epoch = Instant::now();
+        let window = |round_trip_ms: u64| {
+            let factory = Arc::new(ByDistance { bulk_epoch: Some(epoch) });
+            let mut chosen = factory.build(epoch, 1452).into_any().downcast::<AdaptiveController>().unwrap();
+            chosen.choose(epoch, Duration::from_millis(1));
+            let queue = &mut chosen.bulk.as_mut().unwrap().queue;
+            for (sent, now) in [(0, 1), (1, 1 + round_trip_ms)] {
+                let [now, sent] = [now, sent].map(|ms| epoch + Duration::from_millis(ms));
+                queue.acknowledged(now, sent, 48_000, false);
+            }
+            chosen.window()
+        };
+        // A round trip of 21 ms is allowed. At 84 ms, a quarter of the bytes and one step remain.
+        assert_eq!([5, 84].map(window), [48_000, 15_000]);
     }
 
     /// Reports a fixed pacing rate, and records whether the application was said to be the limit.
