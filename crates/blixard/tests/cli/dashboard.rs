@@ -209,6 +209,7 @@ fn a_browser_walks_through_all_pages() {
     browser.type_into("[name=copies]", "\u{e013}");
     browser.submit();
     browser.sees("dd:last-child", "3 nodes");
+    env.run(&["image", "delete", "debian", "--addr", &first.address]).ends_with(6);
     go(&browser, "audit");
     browser.sees("tbody", "rejected");
     go(&browser, "nodes");

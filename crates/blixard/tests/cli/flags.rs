@@ -54,9 +54,10 @@ fn every_command_shows_examples() {
                     net check|net connect|net create|net delete|net explain|net list|net restart|\
                     node|notify add|notify list|notify remove|notify test|peer list|peer path|peer ping|\
                     peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer limit|transfer list|\
-                    transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm clone|vm console|\
-                    vm cp|vm create|vm delete|vm exec|vm explain|vm export-disk|vm failover|vm forward|vm list|vm logs|\
-                    vm migrate|vm rename|vm restart|vm resume|\
+                    transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm cancel|vm cd eject|vm cd insert|\
+                    vm clone|vm console|\
+                    vm cp|vm create|vm delete|vm exec|vm explain|vm export-disk|vm failover|vm forward|vm import|\
+                    vm list|vm logs|vm migrate|vm rename|vm restart|vm resume|\
                     vm screen|vm set|vm snapshot create|vm snapshot delete|vm snapshot list|\
                     vm snapshot restore|vm ssh|vm start|vm status|vm stop|vm suspend|volume attach|\
                     volume create|volume delete|volume detach|volume failover|volume list|volume set|volume status";
@@ -285,8 +286,8 @@ fn common_aliases_work_and_similar_commands_are_suggested() {
     for verb in ["`blixard cluster status`", "`blixard vm status`"] {
         assert!(status.stderr.contains(&format!("tip: there is {verb}\n")), "{status:?}");
     }
-    let import = ran(&["vm", "import"]).ends_with(2);
-    assert!(import.stderr.contains("there is `blixard image import`"), "{import:?}");
+    let pin = ran(&["vm", "pin"]).ends_with(2);
+    assert!(pin.stderr.contains("there is `blixard image pin`"), "{pin:?}");
     for (typed, harmful) in [("destroy", "'restart'"), ("set", "'stop'")] {
         let unknown = ran(&["vm", typed, "web"]).ends_with(2);
         assert!(!unknown.stderr.contains(harmful), "{unknown:?}");

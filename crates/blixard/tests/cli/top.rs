@@ -61,7 +61,7 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     env.run(&["vm", "stop", "web", "--force"]).ends_with(0);
     top.shows(&["the console of vm web was closed"]);
     top.press(b"e");
-    top.shows(&["$ blixard vm ssh web", "error: vm web is stopped"]);
+    top.shows(&["$ blixard vm ssh web", "error: vm web is stopped; next:", "> web "]);
     top.press(b"d");
     top.shows(&["Delete vm web?"]);
     top.press(b"y");

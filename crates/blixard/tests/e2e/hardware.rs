@@ -135,7 +135,7 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
     assert!(guest.refusal("image delete old", 6).contains("not yet copied"));
     guest.restart_with("--unset disk-bandwidth --disk-bus nvme --volume data");
     for (serial, mib, text) in [("DISK0", 3, "kept"), ("data", 1, "copy")] {
-        let device = format!("/dev/$(grep -l {serial} /sys/block/nvme*/device/serial | cut -d/ -f4)");
+        let device = format!("/dev/$(grep -l {serial} /sys/block/nvme?n1/device/serial | cut -d/ -f4)");
         assert_eq!(guest.output(&format!("dd if={device} bs=1M skip={mib} count=1 2>/dev/null | head -c 4")), text);
     }
     guest.run("image delete old").ends_with(0);
