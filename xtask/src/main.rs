@@ -54,6 +54,8 @@ enum Task {
         nodes: u64,
         #[command(flatten)]
         swarm: bench::SwarmSize,
+        #[command(flatten)]
+        fleet: bench::FleetSize,
     },
     /// Build a package for Debian and its relatives in target/dist, and check it.
     Dist {
@@ -133,7 +135,9 @@ fn main() -> ExitCode {
         Task::Guest { refresh, check } => guest::run(refresh, check),
         Task::Demo { end: Some(dir), .. } => demo::end(&dir),
         Task::Demo { keep, end: None } => demo::run(keep),
-        Task::Bench { name, runs, dev, nodes, swarm } => bench::run(name.as_deref(), runs, dev, nodes, swarm),
+        Task::Bench { name, runs, dev, nodes, swarm, fleet } => {
+            bench::run(name.as_deref(), runs, dev, nodes, swarm, fleet)
+        }
         Task::Dist { dev } => dist::run(dev),
         Task::Fuzz { target, seconds, input } => {
             fuzz::run(&fuzz::Request { target: target.as_deref(), seconds, input: input.as_deref() })

@@ -1,29 +1,30 @@
 //! Import of blobs: content is copied to this host's disk, hashed, and protected from removal until an image keeps it.
+//!
+//! The content is read once. One thread writes it while another hashes and indexes it.
 
 use std::fs::File;
-use std::io::{self, BufReader, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 
-use bao_tree::io::sync::{OutboardMut, outboard};
-use bao_tree::{BaoTree, TreeNode, blake3};
+use blixard_core::chunks::ChunkIndex;
 use blixard_core::{BlobHash, Part};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 
-use super::index::cut_file;
-use super::store::{Guard, Store, Temp, seal_file};
-use super::tree::{GROUP, GROUP_BYTES, PAIR_BYTES};
+use super::index::{Indexer, free};
+use super::store::{Guard, Store, Temp, WRITE_OUT_BYTES, begin_write_out, seal_file};
+use super::tree::{Digest, GROUP_BYTES, PAIR_BYTES, Subtree, inner_digest};
 use super::{Images, NoSpace};
 use blixard_runtime::tasks::blocking;
 
-/// Buffers that may wait between the source and the disk, so that neither waits for each step of the other.
-const WAITING_CHUNKS: usize = 8;
+/// Bytes that the threads get at once: whole groups, and enough that waking a thread costs little beside them.
+const BATCH_BYTES: usize = 1 << 20;
+/// Batches that may wait for each thread, so that neither waits for each step of the other.
+const WAITING_BATCHES: usize = 4;
 /// Bytes between two checks of the free disk space. Less than what always stays free, so that an import never fills the
 /// disk.
 const CHECK_EVERY_BYTES: u64 = 64 << 20;
-/// Bytes read at once for hashing.
-const READ_BYTES: usize = 1 << 20;
 
 /// Reason why an import failed. The content written so far is removed.
 #[derive(Debug, thiserror::Error)]
@@ -81,12 +82,20 @@ impl Images {
         bytes: impl Stream<Item = io::Result<Bytes>> + Send,
         is_cut: bool,
     ) -> Result<ImportedBlob, ImportError> {
-        let (sender, receiver) = mpsc::channel(WAITING_CHUNKS);
-        let store = self.inner.store.clone();
-        let taken = blocking(move || take(&store, receiver, is_cut));
-        let (taken, pumped) = tokio::join!(taken, self.pump(bytes, sender));
+        let ((to_writer, unwritten), (to_hasher, unhashed)) =
+            (mpsc::channel(WAITING_BATCHES), mpsc::channel(WAITING_BATCHES));
+        let [store, of_writer, of_hasher] = [(); 3].map(|()| self.inner.store.clone());
+        let (written, hashed, pumped) = tokio::join!(
+            blocking(move || write(&of_writer, Batches(unwritten))),
+            blocking(move || hash(&of_hasher, Batches(unhashed), is_cut)),
+            self.pump(bytes, [to_writer, to_hasher])
+        );
         pumped?;
-        match taken.and_then(|taken| taken) {
+        let placed = blocking(move || match (written??, hashed??) {
+            (Some(content), Some(hashed)) => place(&store, content, hashed).map(Some),
+            _ => Ok(None),
+        });
+        match placed.await.and_then(|placed| placed) {
             Ok(Some(blob)) => Ok(blob),
             Ok(None) => Err(ImportError::Empty),
             Err(error) => {
@@ -97,86 +106,132 @@ impl Images {
     }
 
     /// Forwards the source's bytes while the disk has space for them, and sends `None` at their end. Also returns `Ok`
-    /// if the receiver is gone, because the receiver reports the reason.
+    /// if a receiver is gone, because the receiver reports the reason.
     async fn pump(
         &self,
         bytes: impl Stream<Item = io::Result<Bytes>> + Send,
-        sender: mpsc::Sender<Option<Bytes>>,
+        senders: [mpsc::Sender<Option<Bytes>>; 2],
     ) -> Result<(), ImportError> {
-        let mut bytes = std::pin::pin!(bytes);
+        let send = async |batch: Option<Bytes>| {
+            senders[0].send(batch.clone()).await.is_ok() && senders[1].send(batch).await.is_ok()
+        };
+        let (mut bytes, mut batch) = (std::pin::pin!(bytes), BytesMut::new());
         let mut length = 0u64;
         let mut checked = 0;
         while let Some(chunk) = bytes.next().await {
-            let chunk = chunk.map_err(ImportError::Source)?;
+            let mut chunk = chunk.map_err(ImportError::Source)?;
             length += chunk.len() as u64;
             if length > checked {
                 self.check_space(needed_bytes(length, chunk.len() as u64)).await?;
                 checked = length + CHECK_EVERY_BYTES;
             }
-            if sender.send(Some(chunk)).await.is_err() {
-                return Ok(());
+            while !chunk.is_empty() {
+                batch.reserve(BATCH_BYTES - batch.len());
+                batch.extend_from_slice(&chunk.split_to(chunk.len().min(BATCH_BYTES - batch.len())));
+                if batch.len() == BATCH_BYTES && !send(Some(batch.split().freeze())).await {
+                    return Ok(());
+                }
             }
         }
-        let _ = sender.send(None).await;
+        if batch.is_empty() || send(Some(batch.freeze())).await {
+            send(None).await;
+        }
         Ok(())
     }
 }
 
 /// Disk space that an import of `length` bytes so far still needs: for the next content, and for the hash tree, which
-/// is written after all content.
+/// is written after all content, with the hashes that it is made from.
 fn needed_bytes(length: u64, chunk_bytes: u64) -> u64 {
-    CHECK_EVERY_BYTES.max(chunk_bytes) + length / GROUP_BYTES * PAIR_BYTES as u64
+    CHECK_EVERY_BYTES.max(chunk_bytes) + length / GROUP_BYTES * (PAIR_BYTES + size_of::<Digest>()) as u64
 }
 
-/// Writes the received bytes to a file, and makes a blob of it after the last one. Returns `None` if there were no
-/// bytes. It blocks.
-fn take(store: &Store, mut chunks: mpsc::Receiver<Option<Bytes>>, is_cut: bool) -> io::Result<Option<ImportedBlob>> {
-    let content = store.temp();
-    let mut file = File::create(content.path())?;
-    loop {
-        match chunks.blocking_recv() {
-            Some(Some(chunk)) => file.write_all(&chunk)?,
-            Some(None) => break,
-            None => return Err(io::Error::other("the import was cancelled")),
+/// The content, as a thread receives it.
+struct Batches(mpsc::Receiver<Option<Bytes>>);
+
+impl Batches {
+    /// Calls `take` with each batch and its offset. Returns the length, or `None` if the content is empty or incomplete.
+    fn each(mut self, mut take: impl FnMut(u64, Bytes) -> io::Result<()>) -> io::Result<Option<u64>> {
+        let mut length = 0;
+        while let Some(next) = self.0.blocking_recv() {
+            let Some(batch) = next else { return Ok((length > 0).then_some(length)) };
+            let start = length;
+            length += batch.len() as u64;
+            take(start, batch)?;
         }
+        Ok(None)
     }
-    let bytes = file.metadata()?.len();
-    if bytes == 0 {
-        return Ok(None);
-    }
-    let (tree, hash) = tree_of(store, &content, bytes)?;
-    let index = if is_cut { cut_file(content.path(), hash)? } else { None };
-    seal_file(&File::open(content.path())?)?;
-    let guard = store.place(Part { hash, bytes }, content, tree)?;
-    Ok(Some(ImportedBlob { hash, bytes, index: index.map(|index| index.encode().into()), _guard: guard }))
 }
 
-/// Returns the hash of a file's content, and a file with the hash tree that proves it.
-fn tree_of(store: &Store, content: &Temp, bytes: u64) -> io::Result<(Temp, BlobHash)> {
-    let temp = store.temp();
-    let file = File::create(temp.path())?;
-    let layout = BaoTree::new(bytes, GROUP);
-    let content = BufReader::with_capacity(READ_BYTES, File::open(content.path())?);
-    let hash = outboard(content, layout, Tree { layout, file: &file })?;
-    file.sync_all()?;
-    Ok((temp, BlobHash(*hash.as_bytes())))
-}
-
-/// Hash tree that is being written to a file.
-struct Tree<'a> {
-    layout: BaoTree,
-    file: &'a File,
-}
-
-impl OutboardMut for Tree<'_> {
-    fn save(&mut self, node: TreeNode, (left, right): &(blake3::Hash, blake3::Hash)) -> io::Result<()> {
-        let Some(place) = self.layout.pre_order_offset(node) else { return Ok(()) };
-        self.file.write_all_at(&[*left.as_bytes(), *right.as_bytes()].concat(), place * PAIR_BYTES as u64)
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
+/// Writes the content to a file. Batches of zeros become holes.
+fn write(store: &Store, batches: Batches) -> io::Result<Option<Temp>> {
+    let content = store.temp();
+    let file = File::create(content.path())?;
+    let length = batches.each(|start, batch| {
+        if batch.chunks(256).any(|bytes| bytes != &[0; 256][..bytes.len()]) {
+            file.write_all_at(&batch, start)?;
+        }
+        if start > 0 && start.is_multiple_of(WRITE_OUT_BYTES) {
+            begin_write_out(&file);
+        }
         Ok(())
-    }
+    })?;
+    length.map(|length| file.set_len(length).map(|()| content)).transpose()
+}
+
+/// What describes the content.
+struct Hashed {
+    blob: Part,
+    tree: Temp,
+    index: Option<ChunkIndex>,
+}
+
+/// Hashes the content and, if `is_cut` is set, indexes it.
+fn hash(store: &Store, batches: Batches, is_cut: bool) -> io::Result<Option<Hashed>> {
+    // The shape of the tree depends on the length, so the hashes of the groups wait in a file.
+    let groups = store.temp();
+    let (mut leaves, mut indexer) = (BufWriter::new(File::create(groups.path())?), Indexer::default());
+    let length = batches.each(|start, batch| {
+        if is_cut {
+            indexer.push(&batch);
+        }
+        if start == 0 && batch.len() as u64 <= GROUP_BYTES {
+            return leaves.write_all(&Subtree::whole(batch.len() as u64).digest(&batch));
+        }
+        let starts = (start..).step_by(GROUP_BYTES as usize);
+        starts
+            .zip(batch.chunks(GROUP_BYTES as usize))
+            .try_for_each(|(at, group)| leaves.write_all(&inner_digest(at, group)))
+    })?;
+    let Some(bytes) = length else { return Ok(None) };
+    leaves.flush()?;
+
+    let tree = store.temp();
+    let file = File::create(tree.path())?;
+    let hash = BlobHash(write_tree(Subtree::whole(bytes), &mut BufReader::new(File::open(groups.path())?), &file)?);
+    file.sync_all()?;
+    Ok(Some(Hashed { blob: Part { hash, bytes }, tree, index: indexer.finish(hash) }))
+}
+
+/// Writes the pairs of hashes of a node and of those below it, from the hashes of its groups. Returns the node's hash.
+fn write_tree(at: Subtree, leaves: &mut impl Read, tree: &File) -> io::Result<Digest> {
+    let (Some((left, right)), Some(offset)) = (at.children(), at.pair_offset()) else {
+        let mut digest = Digest::default();
+        return leaves.read_exact(&mut digest).map(|()| digest);
+    };
+    let pair = [write_tree(left, leaves, tree)?, write_tree(right, leaves, tree)?];
+    tree.write_all_at(pair.as_flattened(), offset)?;
+    Ok(at.merge(&pair[0], &pair[1]))
+}
+
+/// Frees the space of the content's zeros, seals it, and makes a blob of it.
+fn place(store: &Store, content: Temp, Hashed { blob, tree, index }: Hashed) -> io::Result<ImportedBlob> {
+    let zeros = index.iter().flat_map(ChunkIndex::chunks).filter(|(_, chunk)| chunk.print.is_none());
+    free(content.path(), zeros.map(|(start, chunk)| (start, chunk.bytes)))?;
+    seal_file(&File::open(content.path())?)?;
+    let guard = store.place(blob, content, tree)?;
+    let index = index.filter(ChunkIndex::is_short_enough).map(|index| index.encode().into());
+    Ok(ImportedBlob { hash: blob.hash, bytes: blob.bytes, index, _guard: guard })
 }
 
 #[cfg(test)]
@@ -186,6 +241,6 @@ mod tests {
     #[test]
     fn an_import_leaves_space_for_its_hash_tree() {
         assert_eq!(needed_bytes(1 << 10, 1 << 10), CHECK_EVERY_BYTES);
-        assert_eq!(needed_bytes(256 << 30, 1 << 10), CHECK_EVERY_BYTES + (1 << 30));
+        assert_eq!(needed_bytes(256 << 30, 1 << 10), CHECK_EVERY_BYTES + (3 << 29));
     }
 }

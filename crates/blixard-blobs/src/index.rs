@@ -1,8 +1,8 @@
 //! Chunk indexes of blobs. An index is created when a blob is imported, kept as a blob of its own, and read to find
 //! what two blobs have in common.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read};
+use std::fs::OpenOptions;
+use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
@@ -15,8 +15,6 @@ use super::local::{Local, Lookup};
 use super::{BlobError, Images};
 use blixard_runtime::tasks::blocking;
 
-/// Bytes read from a blob at once: enough that the cost of reading disappears beside that of hashing.
-const READ_BYTES: usize = 1 << 20;
 /// First bytes of a qcow2 file. Its compressed clusters follow each other at any byte offset, so such a file is cut by
 /// content.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
@@ -67,29 +65,24 @@ impl Images {
     }
 }
 
-/// Creates the index of a file, and frees the disk space of its zeros. Returns `None` if the file has more chunks than
-/// an index may have.
-pub(super) fn cut_file(path: &Path, hash: BlobHash) -> io::Result<Option<ChunkIndex>> {
-    let mut file = File::open(path)?;
-    let mut buffer = vec![0; READ_BYTES];
-    let mut chunker = None;
-    loop {
-        let bytes = match file.read(&mut buffer) {
-            Ok(0) => break,
-            Ok(bytes) => &buffer[..bytes],
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => return Err(error),
-        };
-        if chunker.as_ref().is_some_and(|chunker: &Chunker| chunker.chunks() > CHUNKS_MAX) {
-            return Ok(None);
-        }
+/// Creates the index of a blob whose content arrives in order.
+#[derive(Default)]
+pub(super) struct Indexer(Option<Chunker>);
+
+impl Indexer {
+    /// Adds content. The first call must have the blob's header.
+    pub(super) fn push(&mut self, bytes: &[u8]) {
         let rule = if bytes.starts_with(QCOW2_MAGIC) { Rule::Content } else { Rule::Blocks };
-        chunker.get_or_insert_with(|| Chunker::new(rule)).push(bytes);
+        let chunker = self.0.get_or_insert_with(|| Chunker::new(rule));
+        if chunker.chunks() <= CHUNKS_MAX {
+            chunker.push(bytes);
+        }
     }
-    let index = chunker.unwrap_or_else(|| Chunker::new(Rule::Blocks)).finish(hash);
-    let zeros = index.chunks().filter(|(_, chunk)| chunk.print.is_none());
-    free(path, zeros.map(|(start, chunk)| (start, chunk.bytes)))?;
-    Ok(Some(index).filter(ChunkIndex::is_short_enough))
+
+    /// Returns the index, or `None` if there was no content, or more chunks than an index may have.
+    pub(super) fn finish(self, hash: BlobHash) -> Option<ChunkIndex> {
+        self.0.filter(|chunker| chunker.chunks() <= CHUNKS_MAX).map(|chunker| chunker.finish(hash))
+    }
 }
 
 /// Frees the disk space of ranges of a file that contain only zeros. Does nothing if the file system does not support

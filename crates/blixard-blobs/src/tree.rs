@@ -85,9 +85,7 @@ impl Subtree {
         if self.is_root() {
             return *blake3::hash(bytes).as_bytes();
         }
-        let mut hasher = blake3::Hasher::new();
-        hasher.set_input_offset(self.start).update(bytes);
-        hasher.finalize_non_root()
+        inner_digest(self.start, bytes)
     }
 
     /// Adds the items for the store for these bytes below the node, and returns the node's hash.
@@ -107,6 +105,11 @@ impl Subtree {
     pub(super) fn is_root(&self) -> bool {
         self.bytes() == self.blob_bytes
     }
+}
+
+/// Hash of a node other than the root, for its bytes and their offset in the blob.
+pub(super) fn inner_digest(start: u64, bytes: &[u8]) -> Digest {
+    blake3::Hasher::new().set_input_offset(start).update(bytes).finalize_non_root()
 }
 
 /// Ranges without the groups that they cover only in part. Only whole groups can be read or served. Content of an

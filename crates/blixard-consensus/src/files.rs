@@ -9,13 +9,14 @@ use anyhow::Context;
 
 use redb::{Database, TransactionError, WriteTransaction};
 
+use super::log::check_journal;
 use blixard_runtime::damage::check_database;
 
 /// File with the log and the vote.
 pub(super) const LOG_FILE: &str = "log.redb";
 /// File with the last snapshot of the state.
 pub(super) const STATE_FILE: &str = "state.redb";
-/// Advice for the case that one of the two files is lost.
+/// Advice for the case that one of the files is lost.
 const LOG_LOST: &str = "at another node, remove this one with `blixard cluster remove`, then start it with an empty data \
                         directory to join again. Do not restore an older copy: it lacks votes and entries that this node has \
                         acknowledged since then. Only a cluster with a single node can be restored from a copy";
@@ -36,7 +37,7 @@ pub fn prepare(dir: &Path, is_in_use: bool) -> anyhow::Result<()> {
     for file in [LOG_FILE, STATE_FILE] {
         check_database(&dir.join(file), LOG_LOST)?;
     }
-    Ok(())
+    check_journal(&dir.join(LOG_FILE), LOG_LOST)
 }
 
 /// Begins a transaction with a two-phase commit: redb flushes the new pages first, then the header that makes them

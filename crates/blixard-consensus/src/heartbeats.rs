@@ -1,6 +1,9 @@
-//! Heartbeats to members that do not vote. These members never stand for election, so they need not notice a silent
+//! Traffic to members that do not vote. These members never stand for election, so they need not notice a silent
 //! leader at once. The leader therefore repeats an unchanged heartbeat to them only every [`REPEAT_EVERY`]. In an idle
 //! cluster this saves most of the traffic.
+//!
+//! In a large cluster, a packet to each member for each write would take all of the leader's time. There, the leader
+//! pauses between two sends of entries to such a member, and sends changed heartbeats no sooner than unchanged ones.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -13,6 +16,11 @@ use super::environment::{Environment, Group, LogId, Vote};
 /// Longest time between two equal heartbeats to a member that does not vote.
 const REPEAT_EVERY: Duration = Duration::from_millis(500);
 
+/// Number of members above which a cluster is large.
+const LARGE_MEMBERS: usize = 64;
+/// Pause between two sends of entries in a large cluster, for each of its members. This allows 2,500 sends a second.
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(400);
+
 /// The voters, as far as this node knows. Until it knows any, it treats every member as a voter.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Voters(Arc<RwLock<Known>>);
@@ -24,11 +32,14 @@ struct Known {
     /// Voters of the last membership that this node proposed as leader. They may vote before this node learns that
     /// the change is committed.
     proposed: BTreeSet<u64>,
+    /// Number of voters and learners.
+    members: usize,
 }
 
 impl Voters {
-    pub(super) fn set_current(&self, voters: impl Iterator<Item = u64>) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).now = voters.collect();
+    pub(super) fn set_current(&self, voters: impl Iterator<Item = u64>, members: usize) {
+        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        (known.now, known.members) = (voters.collect(), members);
     }
 
     /// Records the voters that this node is about to propose. From this call on, each heartbeat to them is sent: a
@@ -75,6 +86,12 @@ impl Heartbeats {
         Self { node, voters, last: Arc::default() }
     }
 
+    /// Returns the pause after each send of entries, if this is a learner of a large cluster.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        let members = self.voters.0.read().unwrap_or_else(PoisonError::into_inner).members;
+        (members > LARGE_MEMBERS && self.voters.excludes(self.node)).then(|| PAUSE_PER_MEMBER * members as u32)
+    }
+
     /// Returns the remembered answer when the heartbeat need not be sent, otherwise the heartbeat to send.
     pub(super) fn next<E: Environment>(
         &self,
@@ -84,7 +101,7 @@ impl Heartbeats {
         let content = (request.vote, request.prev_log_id, request.leader_commit);
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let is_same = |last: &Answered| {
-            last.content == content
+            (last.content == content || self.pause().is_some())
                 && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
                 && self.voters.excludes(self.node)
         };
@@ -130,24 +147,29 @@ mod tests {
         };
         let is_skipped = |committed| is_skipped_at(committed, begin);
         assert!(!is_skipped(7) && !is_skipped(7), "a heartbeat is skipped although no voters are known");
-        voters.set_current([1, 2, 3].into_iter());
+        voters.set_current([1, 2, 3].into_iter(), 4);
         assert!(
             is_skipped(7) && !is_skipped(8) && is_skipped(8),
             "a changed heartbeat is skipped, or an unchanged one is not"
         );
-        voters.set_current([1, 2, 4].into_iter());
+        voters.set_current([1, 2, 4].into_iter(), 4);
         assert!(!is_skipped(8), "a heartbeat to a voter is skipped");
-        voters.set_current([1, 2, 3].into_iter());
+        voters.set_current([1, 2, 3].into_iter(), 4);
         assert!(is_skipped(8));
         assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "an unchanged heartbeat is not repeated");
+        assert_eq!(heartbeats.pause(), None);
+        voters.set_current([1, 2, 3].into_iter(), 1000);
+        assert!(is_skipped_at(9, begin + REPEAT_EVERY), "a large cluster sends each changed heartbeat");
+        assert_eq!(heartbeats.pause(), Some(Duration::from_millis(400)));
         voters.set_proposed(&BTreeSet::from([1, 2, 3, 4]));
+        assert_eq!(heartbeats.pause(), None);
         assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "a heartbeat to a proposed voter is skipped");
     }
 
     #[test]
     fn unanswered_heartbeats_are_not_skipped() {
         let voters = Voters::default();
-        voters.set_current([1].into_iter());
+        voters.set_current([1].into_iter(), 4);
         let heartbeats = Heartbeats::to(4, voters);
         let request = AppendEntriesRequest::<Group<Real>> {
             vote: Vote::new(1, 1),

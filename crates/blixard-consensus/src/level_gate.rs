@@ -27,6 +27,12 @@ impl<E: Environment> LevelGate<E> {
         Self { machine, versions: Arc::default() }
     }
 
+    /// Returns true if a change can be written at any time from now on, without [`Self::pass`].
+    pub(super) fn is_open_for(&self, change: &Change) -> bool {
+        !matches!(change, Change::AdmitNode { .. } | Change::UpdateNode(_) | Change::RaiseLevel { .. })
+            && self.machine.read(|state| state.check_level(change)).is_ok()
+    }
+
     /// Runs `write` if all members can read the change. The caller has to limit the time.
     pub(super) async fn pass<T>(
         &self,

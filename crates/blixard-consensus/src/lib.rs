@@ -21,6 +21,7 @@ mod membership;
 mod network;
 mod partial;
 mod raft_clock;
+mod read_index;
 mod real;
 mod recovery;
 mod server;
@@ -71,6 +72,7 @@ pub use machine::Machine;
 use machine::OpenRaft;
 use network::{AskError, Network};
 use partial::Partial;
+use read_index::ReadRounds;
 pub use real::Real;
 pub use recovery::rewrite;
 pub use settings::{RaftConfig, settings};
@@ -125,6 +127,7 @@ pub struct Raft<E: Environment = Real> {
     /// unchanged.
     runs: watch::Receiver<()>,
     partial: Partial,
+    reads: ReadRounds,
 }
 
 impl Raft {
@@ -207,6 +210,7 @@ impl<E: Environment> Raft<E> {
             silence_max,
             runs,
             partial: Partial::default(),
+            reads: ReadRounds::default(),
         })
     }
 
@@ -230,8 +234,8 @@ impl<E: Environment> Raft<E> {
     }
 
     fn server_context(&self) -> server::ServerContext<E> {
-        let Self { raft, gate, grants, detector, fence, link, partial, .. } = self.clone();
-        server::ServerContext { raft, gate, grants, detector, fence, link, partial }
+        let Self { raft, gate, grants, detector, fence, link, partial, reads, .. } = self.clone();
+        server::ServerContext { raft, gate, grants, detector, fence, link, partial, reads }
     }
 
     /// Returns the node id under which the group knows this node's key, if it differs from the id that this node was
@@ -296,6 +300,34 @@ impl<E: Environment> Raft<E> {
         answer
     }
 
+    /// Proposes commands in their order, like [`Raft::propose`]. They share one request if the feature level allows it.
+    ///
+    /// # Errors
+    /// As for a single command. Some of them may have been written then, and any may be written twice.
+    pub async fn propose_all(&self, commands: &[Command]) -> Result<Vec<Outcome>, ConsensusError> {
+        let is_batch = commands.len() > 1
+            && self.read(|state| state.level >= blixard_core::FeatureLevel::THIRD)
+            && commands.iter().all(|command| self.gate.is_open_for(&command.change));
+        if !is_batch {
+            let mut outcomes = Vec::new();
+            for command in commands {
+                outcomes.push(self.propose(command).await?);
+            }
+            return Ok(outcomes);
+        }
+
+        let (start, encoded) = (E::now(), Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode()))));
+        let propose: BoxFuture<'_, _> = Box::pin(async {
+            let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
+            let (index, outcomes) = self.with_leader(&Request::ProposeAll(encoded.clone()), here).await?;
+            self.caught_up(index).await.map(|()| outcomes).map_err(|reason| ConsensusError::Unknown { reason })
+        });
+        let answer = propose.await;
+        observe(&self.metrics.proposal_times, E::now().saturating_duration_since(start));
+        self.metrics.proposals.get_or_create(&outcome(answer.is_ok())).inc_by(commands.len() as u64);
+        answer
+    }
+
     /// Trace context of the latest command on a VM, while this process keeps it.
     pub fn trace_of(&self, vm: VmId) -> Option<TraceContext> {
         self.machine.trace_of(vm)
@@ -306,7 +338,7 @@ impl<E: Environment> Raft<E> {
     /// # Errors
     /// When no leader answers in time.
     pub async fn barrier(&self) -> Result<(), ConsensusError> {
-        let answer = self.with_leader(&Request::ReadIndex, || server::read_index_locally(&self.raft)).await;
+        let answer = self.with_leader(&Request::ReadIndex, || self.reads.read_index(&self.raft)).await;
         let index = answer.map_err(ConsensusError::of_read)?;
         self.caught_up(index).await.map_err(|reason| ConsensusError::NoLeader { reason })
     }

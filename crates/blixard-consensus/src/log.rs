@@ -1,15 +1,18 @@
-//! The Raft log and vote on disk, in redb.
+//! The Raft log and vote.
 //!
-//! One thread owns the database. It writes all queued requests in one transaction with one fsync (group commit).
-//! Entries also stay in memory until the next purge, and replication reads them there.
+//! One thread owns the files (`disk.rs`). It writes all queued requests with one flush (group commit). Entries also
+//! stay in memory until the next purge, and replication reads them there.
 
 mod commit_mark;
+mod disk;
+mod journal;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock, Weak};
 
 use blixard_core::{Command, UnixMs};
@@ -17,20 +20,15 @@ use blixard_runtime::metrics::{Metrics, observe};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, StorageBackend};
 use tokio::sync::{mpsc, oneshot};
 
 use super::environment::{Entry, Environment, Group, LogId, Vote};
-use super::files::{begin_write, storage_error};
 pub(super) use commit_mark::CommitMark;
+pub(super) use disk::check_journal;
+use disk::{Change, Disk};
 
-const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
-const MARKS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("marks");
-const VOTE: &str = "vote";
-const PURGED: &str = "purged";
-const COMMITTED: &str = "committed";
-
-/// Maximum number of requests in one transaction. It limits how long the first one waits for its fsync.
+/// Maximum number of requests in one batch. It limits how long the first one waits for its fsync.
 const BATCH_MAX: usize = 1024;
 
 /// Maximum bytes of entries in one append request. The receiver has 30 s for a frame, and the slowest expected link
@@ -58,11 +56,12 @@ impl Memory {
     }
 }
 
-enum Write<E: Environment> {
-    Append(Vec<(u64, Vec<u8>)>, IOFlushed<Group<E>>),
-    Mark(&'static str, Vec<u8>, oneshot::Sender<io::Result<()>>),
-    Truncate { from: u64, done: oneshot::Sender<io::Result<()>> },
-    Purge { upto: u64, purged: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
+/// A change, and the receiver of its result.
+struct Write<E: Environment>(Change, Requester<E>);
+
+enum Requester<E: Environment> {
+    Raft(IOFlushed<Group<E>>),
+    Task(oneshot::Sender<io::Result<()>>),
 }
 
 /// The log of one node.
@@ -70,6 +69,8 @@ enum Write<E: Environment> {
 pub struct LogStore<E: Environment> {
     memory: Arc<RwLock<Memory>>,
     requests: mpsc::UnboundedSender<Write<E>>,
+    /// True once the feature level allows a journal.
+    may_journal: Arc<AtomicBool>,
     held: Weak<()>,
 }
 
@@ -127,23 +128,9 @@ pub struct Rewrite {
 }
 
 /// Appends the entries of a recovery to a closed log and sets the vote, in one transaction.
-pub(super) fn extend(db: &Database, path: &Path, rewrite: &Rewrite) -> io::Result<()> {
-    let fail = |error: &dyn std::fmt::Display| storage_error(path, "write", error);
-    let memory = load(db).map_err(|error| fail(&error))?;
-    let is_later = memory.vote.is_some_and(|vote| vote.leader_id.term >= rewrite.vote.leader_id.term);
-    if memory.last() != Some(rewrite.after) || is_later {
-        return Err(fail(&"it has changed since the recovery was planned, so there has been a leader"));
-    }
-    let write = || {
-        let txn = begin_write(db)?;
-        for entry in &rewrite.entries {
-            txn.open_table(ENTRIES)?.insert(entry.index(), encode(entry).as_slice())?;
-        }
-        txn.open_table(MARKS)?.insert(VOTE, encode(&rewrite.vote).as_slice())?;
-        txn.commit()?;
-        Ok::<_, redb::Error>(())
-    };
-    write().map_err(|error| fail(&error))
+pub(super) fn extend(db: Database, path: PathBuf, rewrite: &Rewrite) -> io::Result<()> {
+    let (mut disk, memory) = Disk::open(db, path)?;
+    disk.extend(&memory, rewrite)
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
@@ -151,17 +138,31 @@ fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
 }
 
 impl<E: Environment> LogStore<E> {
-    /// Opens the log in a database, or creates one. Errors name `path`.
+    /// Opens the log in a database, or creates one. Its journal is beside `path`, which errors name.
     pub fn open(db: Database, path: PathBuf, metrics: Arc<Metrics>) -> io::Result<Self> {
-        let fail = |error: &dyn std::fmt::Display| storage_error(&path, "open the Raft log", error);
-        let memory = load(&db).map_err(|error| fail(&error))?;
-        let memory = Arc::new(RwLock::new(memory));
+        Self::start(Disk::open(db, path)?, metrics)
+    }
+
+    /// Opens the log with a journal of `journal_bytes` in other storage, for the simulator.
+    #[doc(hidden)]
+    pub fn open_with_journal(
+        db: Database,
+        journal: impl StorageBackend,
+        journal_bytes: u64,
+        metrics: Arc<Metrics>,
+    ) -> io::Result<Self> {
+        Self::start(Disk::open_with(db, "log".into(), Box::new(journal), journal_bytes)?, metrics)
+    }
+
+    fn start((disk, memory): (Disk, Memory), metrics: Arc<Metrics>) -> io::Result<Self> {
+        let (memory, may_journal) = (Arc::new(RwLock::new(memory)), Arc::<AtomicBool>::default());
         let (requests, queue) = mpsc::unbounded_channel();
         let holding = Arc::new(());
         let held = Arc::downgrade(&holding);
-        let writer = Writer { db, path, memory: memory.clone(), metrics, _holding: holding };
+        let mut writer =
+            Writer { disk, memory: memory.clone(), may_journal: may_journal.clone(), metrics, _holding: holding };
         E::process_queue("raft-log", queue, BATCH_MAX, move |batch: &[Write<E>]| writer.write(batch), answer)?;
-        Ok(Self { memory, requests, held })
+        Ok(Self { memory, requests, may_journal, held })
     }
 
     /// Weak reference that stays alive while the file is open.
@@ -178,9 +179,9 @@ impl<E: Environment> LogStore<E> {
         self.requests.send(request).map_err(|_| io::Error::other("the Raft log's writer has ended"))
     }
 
-    async fn write(&self, request: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Write<E>) -> io::Result<()> {
+    async fn write(&self, change: Change) -> io::Result<()> {
         let (done, answer) = oneshot::channel();
-        self.request(request(done))?;
+        self.request(Write(change, Requester::Task(done)))?;
         answer.await.map_err(|_| io::Error::other("the Raft log's writer has ended"))?
     }
 
@@ -193,61 +194,25 @@ impl<E: Environment> LogStore<E> {
     }
 }
 
-fn load(db: &Database) -> Result<Memory, Box<dyn std::error::Error>> {
-    // Opening a table in a write transaction creates it if it is missing.
-    let txn = begin_write(db)?;
-    txn.open_table(ENTRIES)?;
-    txn.open_table(MARKS)?;
-    txn.commit()?;
-    let txn = db.begin_read()?;
-    let marks = txn.open_table(MARKS)?;
-    let mut memory = Memory::default();
-    if let Some(bytes) = marks.get(VOTE)? {
-        memory.vote = Some(postcard::from_bytes(bytes.value())?);
-    }
-    if let Some(bytes) = marks.get(PURGED)? {
-        memory.purged = Some(postcard::from_bytes(bytes.value())?);
-    }
-    if let Some(bytes) = marks.get(COMMITTED)? {
-        memory.committed = postcard::from_bytes(bytes.value())?;
-    }
-    for row in txn.open_table(ENTRIES)?.iter()? {
-        let (index, bytes) = row?;
-        let entry: Entry = postcard::from_bytes(bytes.value())?;
-        // If nothing was purged, the log may start at any index.
-        let is_open = memory.entries.is_empty() && memory.purged.is_none();
-        let expected = if is_open { index.value() } else { memory.first_index() + memory.entries.len() as u64 };
-        if index.value() != expected || entry.index() != expected {
-            return Err(format!("entry {expected} is missing: found {}", index.value()).into());
-        }
-        memory.entries.push_back(entry);
-    }
-    let end = memory.first_index() + memory.entries.len() as u64;
-    if memory.committed.is_some_and(|committed| committed.index >= end) {
-        // The commit mark reached the disk before its entries did, and then the host lost power. Raft finds it again.
-        memory.committed = None;
-    }
-    Ok(memory)
-}
-
-/// The only writer of the file.
+/// The only writer of the files.
 struct Writer {
-    db: Database,
-    path: PathBuf,
+    disk: Disk,
     memory: Arc<RwLock<Memory>>,
+    may_journal: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
     // Declared after the database, so that it is dropped when the file is closed.
     _holding: Arc<()>,
 }
 
 impl Writer {
-    fn write<E: Environment>(&self, batch: &[Write<E>]) -> io::Result<()> {
+    fn write<E: Environment>(&mut self, batch: &[Write<E>]) -> io::Result<()> {
         // The commit mark may be ahead of the entries in this batch. In that case `load` drops it.
         let committed = self.memory.read().expect("no holder of this lock panics").committed;
-        let start = E::now();
-        let result = write_batch(&self.db, batch, committed).map_err(|error| storage_error(&self.path, "write", error));
+        let (start, changes) = (E::now(), Vec::from_iter(batch.iter().map(|request| &request.0)));
+        let started = if self.may_journal.load(Ordering::Relaxed) { self.disk.start_journal() } else { Ok(()) };
+        let result = started.and_then(|()| self.disk.write(&changes, committed));
         observe(&self.metrics.log_flush_times, E::now().saturating_duration_since(start));
-        let entries = batch.iter().map(|request| if let Write::Append(rows, _) = request { rows.len() } else { 0 });
+        let entries = changes.iter().filter_map(|change| change.rows()).map(<[_]>::len);
         // A batch of marks alone, such as a vote, contains no entry to count.
         if let entries @ 1.. = entries.sum::<usize>() {
             self.metrics.log_group_sizes.observe(entries as f64);
@@ -261,48 +226,18 @@ impl Writer {
 
 /// Sends the result of a batch to all its requesters.
 fn answer<E: Environment>(batch: Vec<Write<E>>, result: io::Result<()>) {
-    for request in batch {
+    for Write(_, requester) in batch {
         // Each request gets its own copy of the error; io::Error cannot be cloned.
         let answer = match &result {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         };
-        match request {
-            Write::Append(_, flushed) => flushed.io_completed(answer),
-            Write::Mark(_, _, done) | Write::Truncate { done, .. } | Write::Purge { done, .. } => {
-                // The requester may have stopped waiting. The work is done in any case.
-                let _ = done.send(answer);
-            }
+        match requester {
+            Requester::Raft(flushed) => flushed.io_completed(answer),
+            // The requester may have stopped waiting. The work is done in any case.
+            Requester::Task(done) => drop(done.send(answer)),
         }
     }
-}
-
-fn write_batch<E: Environment>(db: &Database, batch: &[Write<E>], committed: Option<LogId>) -> Result<(), redb::Error> {
-    let txn = begin_write(db)?;
-    {
-        let mut entries = txn.open_table(ENTRIES)?;
-        let mut marks = txn.open_table(MARKS)?;
-        for request in batch {
-            match request {
-                Write::Append(rows, _) => {
-                    for (index, bytes) in rows {
-                        entries.insert(index, bytes.as_slice())?;
-                    }
-                }
-                Write::Mark(name, bytes, _) => {
-                    marks.insert(*name, bytes.as_slice())?;
-                }
-                Write::Truncate { from, .. } => entries.retain_in(*from.., |_, _| false)?,
-                Write::Purge { upto, purged, .. } => {
-                    entries.retain_in(..=*upto, |_, _| false)?;
-                    marks.insert(PURGED, purged.as_slice())?;
-                }
-            }
-        }
-        marks.insert(COMMITTED, encode(&committed).as_slice())?;
-    }
-    txn.commit()?;
-    Ok(())
 }
 
 impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
@@ -371,7 +306,7 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         // Shares a queue with the appends: vote and entries reach the disk in the order in which Raft wrote them.
-        self.write(|done| Write::Mark(VOTE, encode(vote), done)).await?;
+        self.write(Change::Vote(*vote)).await?;
         self.memory_mut().vote = Some(*vote);
         Ok(())
     }
@@ -392,10 +327,10 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let rows = entries.iter().map(|entry| (entry.index(), encode(entry))).collect();
+        let change = Change::append(&entries);
         // Readable from here on; durable when the callback is called.
         self.memory_mut().entries.extend(entries);
-        self.request(Write::Append(rows, callback))
+        self.request(Write(change, Requester::Raft(callback)))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -405,7 +340,7 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
             let keep = usize::try_from(from.saturating_sub(memory.first_index())).unwrap_or(usize::MAX);
             memory.entries.truncate(keep);
         }
-        self.write(|done| Write::Truncate { from, done }).await
+        self.write(Change::Truncate(from)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
@@ -416,7 +351,7 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
             memory.entries.drain(..count);
             memory.purged = Some(upto);
         }
-        self.write(|done| Write::Purge { upto: upto.index, purged: encode(&upto), done }).await
+        self.write(Change::Purge(upto)).await
     }
 }
 

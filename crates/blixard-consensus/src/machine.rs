@@ -24,6 +24,8 @@ use super::files::{begin_write, storage_error};
 const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshot");
 /// Maximum number of VMs whose trace contexts are kept: enough for all VMs that a busy cluster launches at a time.
 const TRACES_MAX: usize = 1024;
+/// Number of VMs above which snapshots become rarer than the settings say.
+const LARGE_STATE_VMS: u64 = 5000;
 const META: &str = "meta";
 const STATE: &str = "state";
 
@@ -34,6 +36,15 @@ pub(super) type OpenRaft<E> = openraft::Raft<Group<E>, <E as Environment>::State
 struct Progress {
     applied: Option<LogId>,
     membership: StoredMembership,
+    /// Index of the last entry in the last snapshot.
+    snapshot_index: u64,
+}
+
+impl Progress {
+    fn of(meta: &SnapshotMeta) -> Self {
+        let snapshot_index = meta.last_log_id.map_or(0, |id| id.index);
+        Self { applied: meta.last_log_id, membership: meta.last_membership.clone(), snapshot_index }
+    }
 }
 
 /// The replicated state of this node. Clones share it with its readers.
@@ -62,8 +73,9 @@ impl<E: Environment> Machine<E> {
         let mut progress = Progress::default();
         if let Some((meta, bytes)) = load(&db).map_err(|error| fail(&error))? {
             state = State::decode(&bytes).map_err(|error| fail(&error))?;
-            progress = Progress { applied: meta.last_log_id, membership: meta.last_membership };
+            progress = Progress::of(&meta);
         }
+        state.build_index();
         let applied = Applied::default();
         applied.set(progress.applied.map_or(0, |id| id.index));
         Ok(Self {
@@ -188,12 +200,21 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
             let meta = SnapshotMeta { last_log_id: progress.applied, last_membership: progress.membership.clone() };
             (meta, Bytes::from(state.encode()))
         };
+        let start = E::now();
         let (meta, state) = {
             let _encoding = self.encoding.lock().await;
             E::blocking(encode).await?
         };
+        let ms_since = |start| E::now().saturating_duration_since(start).as_millis() as u64;
+        let encode_ms = ms_since(start);
         self.store(&meta, state.clone()).await?;
-        tracing::info!(bytes = state.len(), upto = meta.last_log_id.map(|id| id.index), "snapshot written");
+        tracing::info!(
+            bytes = state.len(),
+            encode_ms,
+            total_ms = ms_since(start),
+            upto = meta.last_log_id.map(|id| id.index),
+            "snapshot written"
+        );
         Ok(Snapshot { meta, snapshot: state })
     }
 }
@@ -244,6 +265,17 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         Ok(())
     }
 
+    /// A snapshot costs time for each VM, so a large state gets one only after as many entries as it has VMs.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
+        let (vms, applied) = self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
+        let mut progress = self.progress.write().expect("no holder of this lock panics");
+        if !force && vms > LARGE_STATE_VMS && applied.saturating_sub(progress.snapshot_index) < vms {
+            return None;
+        }
+        progress.snapshot_index = applied;
+        Some(self.clone())
+    }
+
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
@@ -251,7 +283,12 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         let encoded = snapshot.clone();
         // Decoding a large state takes long, so it runs on a blocking thread: other tasks have to continue.
-        let fresh = E::blocking(move || State::decode(&encoded)).await?;
+        let decode = move || {
+            let mut state = State::decode(&encoded)?;
+            state.build_index();
+            Ok::<_, blixard_core::DecodeError>(state)
+        };
+        let fresh = E::blocking(decode).await?;
         let fresh =
             fresh.map_err(|error| io::Error::other(format!("failed to decode the leader's snapshot: {error}")))?;
         self.store(meta, snapshot).await?;
@@ -259,7 +296,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             let _no_encoding = self.encoding.lock().await;
             let mut state = self.state.write().expect("a panic while applying stops the node");
             let mut progress = self.progress.write().expect("no holder of this lock panics");
-            *progress = Progress { applied: meta.last_log_id, membership: meta.last_membership.clone() };
+            *progress = Progress::of(meta);
             std::mem::replace(&mut *state, fresh)
         };
         self.applied.set(meta.last_log_id.map_or(0, |id| id.index));

@@ -280,7 +280,7 @@ impl<E: Environment> Peer<E> {
             Err(error) => return Box::pin(futures::stream::iter([Err(unreachable(error))])),
         };
         let (sent, in_flight) = mpsc::channel(IN_FLIGHT_MAX);
-        let writer = spawn_tied::<E>(write_appends::<E, _>(send, input, sent));
+        let writer = spawn_tied::<E>(write_appends::<E, _>(send, input, sent, self.heartbeats.clone()));
         let timeout = E::answer_timeout(timeout.max(APPEND_TIMEOUT_MIN));
         let start = Some((recv, BytesMut::new(), writer, in_flight));
         let answers = futures::stream::unfold(start, move |reading| async move {
@@ -312,6 +312,8 @@ impl<E: Environment> Peer<E> {
         timeout: Duration,
     ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
         let heartbeat = match self.heartbeats.next(&request, E::now()) {
+            // openraft asks again after its time limit. An answer would cost it a search through all members.
+            Ok(_) if self.heartbeats.pause().is_some() => return std::future::pending().await,
             Ok(answer) => return Ok(Ok(answer)),
             Err(heartbeat) => heartbeat,
         };
@@ -329,7 +331,7 @@ impl<E: Environment> Peer<E> {
 
 /// Writes requests as they come, and sends the [`transfer_time`] of each to `sent`. Requests that come fast share a
 /// write.
-async fn write_appends<E: Environment, S>(mut send: Outgoing, input: S, sent: mpsc::Sender<Duration>)
+async fn write_appends<E: Environment, S>(mut send: Outgoing, input: S, sent: mpsc::Sender<Duration>, to: Heartbeats)
 where
     S: Stream<Item = AppendEntriesRequest<Group<E>>> + Unpin,
 {
@@ -355,6 +357,10 @@ where
         if send.write_all(&out).await.is_err() {
             // The task that reads answers fails as well, and reports the error.
             return;
+        }
+        // A member that catches up gets full batches without a pause.
+        if let Some(pause) = to.pause().filter(|_| out.len() < BATCH_BYTES) {
+            E::sleep(pause).await;
         }
         out.clear();
     }
@@ -429,7 +435,7 @@ mod tests {
         };
         let (sent, mut times) = mpsc::channel(2);
         let input = futures::stream::iter([request(1), request(1 << 20)]);
-        write_appends::<Real, _>(Box::new(tokio::io::sink()), input, sent).await;
+        write_appends::<Real, _>(Box::new(tokio::io::sink()), input, sent, Heartbeats::to(2, Voters::default())).await;
         assert_eq!(times.recv().await.map(|time| time.as_secs()), Some(0));
         assert_eq!(times.recv().await.map(|time| time.as_secs()), Some(32), "1 MiB at 32 KiB/s");
         assert_eq!(snapshot_timeout(1 << 20), SNAPSHOT_TIMEOUT + Duration::from_secs(32));

@@ -119,7 +119,7 @@ impl<E: Environment> Raft<E> {
 pub fn rewrite(dir: &Path, rewrite: &Rewrite) -> anyhow::Result<()> {
     let path = dir.join(LOG_FILE);
     let db = redb::Database::open(&path).map_err(|error| storage_error(&path, "open", error));
-    db.and_then(|db| log::extend(&db, &path, rewrite)).context("make this node the only voter")
+    db.and_then(|db| log::extend(db, path, rewrite)).context("make this node the only voter")
 }
 
 #[cfg(test)]
@@ -219,7 +219,7 @@ mod tests {
         let entries = vec![entry(id(1 << 32, 9)), entry(id(1 << 32, 10))];
         let rewrite = Rewrite { after: id(3, 8), vote, entries };
         let file = RecordedFile::holding(before.clone());
-        log::extend(&file.database(), "log".as_ref(), &rewrite).unwrap();
+        log::extend(file.database(), "log".into(), &rewrite).unwrap();
         let steps = file.steps.lock().unwrap().clone();
         let mut found = vec![];
         for killed_at in 0..=steps.len() {

@@ -10,9 +10,9 @@ use blixard_runtime::trace::{self, TraceContext};
 use blixard_transport::Connection;
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt, StreamExt};
-use openraft::ReadPolicy;
+
 use openraft::entry::RaftEntry;
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::raft::AppendEntriesRequest;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,6 +28,7 @@ use super::link::{Incoming, Link, Outgoing};
 use super::machine::OpenRaft;
 use super::network::snapshot_timeout;
 use super::partial::Partial;
+use super::read_index::ReadRounds;
 use super::wire::{
     FRAME_BYTES_MAX, Forwarded, KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_bytes, read_frame,
 };
@@ -52,6 +53,7 @@ pub(super) struct ServerContext<E: Environment> {
     pub(super) fence: Fence,
     pub(super) link: Arc<dyn Link>,
     pub(super) partial: Partial,
+    pub(super) reads: ReadRounds,
 }
 
 /// Serves the connection of one member until it ends.
@@ -147,7 +149,7 @@ async fn serve_requests<E: Environment>(
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext { raft, gate, grants, detector, fence, link, partial } = context;
+    let ServerContext { raft, gate, grants, detector, fence, link, partial, reads } = context;
     fn put<T: Serialize>(out: &mut BytesMut, answer: Result<T, impl std::fmt::Display>) -> io::Result<()> {
         put_frame(out, &answer.map_err(|error| error.to_string()))
     }
@@ -192,7 +194,8 @@ async fn serve_requests<E: Environment>(
             Request::Propose(command, trace) => {
                 put_frame(&mut out, &propose_locally(&raft, &gate, command, trace).await)?
             }
-            Request::ReadIndex => put_frame(&mut out, &read_index_locally(&raft).await)?,
+            Request::ProposeAll(commands) => put_frame(&mut out, &propose_all_locally(&raft, &gate, commands).await)?,
+            Request::ReadIndex => put_frame(&mut out, &reads.read_index(&raft).await)?,
             Request::RoundTrips => {
                 let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
                 let all: BTreeMap<_, _> =
@@ -231,7 +234,7 @@ pub(super) async fn propose_locally<E: Environment>(
         Ok(Ok(written)) => written,
         // There is no entry for the caller to wait for.
         Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
-        Err(_) => return Forwarded::Failed(format!("no majority agreed within {} s", super::ANSWER_TIMEOUT.as_secs())),
+        Err(_) => return no_majority(),
     };
     match written {
         Ok(written) => match written.data.0 {
@@ -243,15 +246,43 @@ pub(super) async fn propose_locally<E: Environment>(
     }
 }
 
-/// Returns the log index that a linearizable read has to wait for, if this node leads.
-pub(super) async fn read_index_locally<E: Environment>(raft: &OpenRaft<E>) -> Forwarded<u64> {
-    match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
-        Ok(linear) => Forwarded::Done(linear.0.index()),
-        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(other))) => {
-            Forwarded::NotLeader(other.leader_id)
-        }
-        Err(error) => Forwarded::Failed(error.to_string()),
+/// Writes commands in their order if this node leads. Returns the index of the last entry, and the outcomes.
+pub(super) async fn propose_all_locally<E: Environment>(
+    raft: &OpenRaft<E>,
+    gate: &LevelGate<E>,
+    commands: Vec<Bytes>,
+) -> Forwarded<(u64, Vec<blixard_core::Outcome>)> {
+    let is_fit = |command: &Bytes| {
+        command.len() <= FRAME_BYTES_MAX / 4 && Command::decode(command).is_ok_and(|it| gate.is_open_for(&it.change))
+    };
+    if !commands.iter().all(is_fit) {
+        return Forwarded::Failed("the leader cannot write one of the commands as part of a batch".into());
     }
+    let write = async {
+        let mut results = raft.client_write_many(commands.into_iter().map(|command| Logged(command, None))).await?;
+        let (mut index, mut outcomes) = (0, Vec::new());
+        while let Some(result) = results.next().await {
+            match result? {
+                Ok(written) => {
+                    index = written.log_id.index();
+                    outcomes.extend(written.response.0);
+                }
+                Err(ClientWriteError::ForwardToLeader(other)) if outcomes.is_empty() => {
+                    return Ok(Forwarded::NotLeader(other.leader_id));
+                }
+                Err(error) => return Ok(Forwarded::Failed(error.to_string())),
+            }
+        }
+        Ok::<_, Fatal<Group<E>>>(Forwarded::Done((index, outcomes)))
+    };
+    match E::timeout(super::ANSWER_TIMEOUT, write).await {
+        Ok(written) => written.unwrap_or_else(|error| Forwarded::Failed(error.to_string())),
+        Err(_) => no_majority(),
+    }
+}
+
+fn no_majority<T>() -> Forwarded<T> {
+    Forwarded::Failed(format!("no majority agreed within {} s", super::ANSWER_TIMEOUT.as_secs()))
 }
 
 /// Handler of the Raft protocol.
@@ -272,6 +303,25 @@ mod tests {
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
         let answer = propose_locally(&raft.raft, &raft.gate, Bytes::from_static(b"\xffno command"), None).await;
         assert!(matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot read")), "{answer:?}");
+        let answer = propose_all_locally(&raft.raft, &raft.gate, vec![Bytes::from_static(b"\xffno command")]).await;
+        assert!(matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot write")), "{answer:?}");
         raft.barrier().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_batch_is_applied_in_its_order_and_has_an_outcome_for_each_command() {
+        use blixard_core::{Change, NodeId};
+        let dir = tempfile::tempdir().unwrap();
+        let transport = testing::transport().await;
+        let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
+        testing::create_cluster(&raft, testing::node(testing::NODE, transport.id(), "0.3.0")).await;
+        for level in [FeatureLevel::SECOND, FeatureLevel::THIRD] {
+            raft.propose(&testing::command(Change::RaiseLevel { level })).await.unwrap().unwrap();
+        }
+        // Only node 1 may report its name.
+        let name = |n: u64| testing::command(Change::ReportHostName { node: NodeId(1 + n % 2), name: n.to_string() });
+        let outcomes = raft.propose_all(&Vec::from_iter((0..100).map(name))).await.unwrap();
+        assert!(outcomes.iter().map(Result::is_ok).eq((0..100).map(|n| n % 2 == 0)));
+        assert_eq!(raft.read(|state| state.host_names[&testing::NODE].clone()), "98");
     }
 }

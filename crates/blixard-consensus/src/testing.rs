@@ -1,5 +1,7 @@
 //! Groups of one node in states that only a fault causes, for tests of the code that has to handle them.
 
+mod light;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io;
@@ -15,6 +17,8 @@ use blixard_core::{
 use blixard_transport::{SecretKey, TransportConfig};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage, RaftLogStorageExt};
 use openraft::{EntryPayload, Membership, OptionalSend, RaftLogReader};
+
+pub use light::LightMembers;
 
 use super::environment::{Entry, Group, LogId, Vote};
 use super::{

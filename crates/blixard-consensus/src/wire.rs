@@ -64,10 +64,12 @@ pub(super) enum Request<E: Environment> {
     Level,
     /// Asks the leader for the lease of the sender.
     Lease(LeaseRequest),
+    /// Encoded commands for the leader to write in this order, from feature level 3 on.
+    ProposeAll(Vec<Bytes>),
 }
 
 /// Answer of the leader to a forwarded request.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Forwarded<T> {
     Done(T),
     /// The receiver does not lead, and may know the leader. Nothing was written.

@@ -46,12 +46,32 @@ pub struct PrivateNetwork {
     /// It is chosen for the first VM, and never changes.
     subnet: Option<Subnet>,
     /// Number of each VM that has ever been in the network.
-    hosts: BTreeMap<VmId, u16>,
+    hosts: Hosts,
     /// Last number that was assigned. The search continues after it, so that freed addresses are reused last.
     last: u16,
     /// Clients that have ever connected, until their access is revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     clients: BTreeMap<EndpointId, ConnectedClient>,
+}
+
+/// Numbers of VMs. Only the map is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<VmId, u16>", into = "BTreeMap<VmId, u16>")]
+struct Hosts {
+    by_vm: BTreeMap<VmId, u16>,
+    taken: BTreeSet<u16>,
+}
+
+impl From<BTreeMap<VmId, u16>> for Hosts {
+    fn from(by_vm: BTreeMap<VmId, u16>) -> Self {
+        Self { taken: by_vm.values().copied().collect(), by_vm }
+    }
+}
+
+impl From<Hosts> for BTreeMap<VmId, u16> {
+    fn from(hosts: Hosts) -> Self {
+        hosts.by_vm
+    }
 }
 
 /// Place of a client, such as a laptop, in the private network.
@@ -74,7 +94,7 @@ impl PrivateNetwork {
 
     /// Returns the address of a VM. It keeps one that it has had in the private network until its deletion.
     pub fn address(&self, vm: VmId) -> Option<Ipv4Addr> {
-        Some(self.subnet?.address(*self.hosts.get(&vm)?))
+        Some(self.subnet?.address(*self.hosts.by_vm.get(&vm)?))
     }
 
     /// Returns the clients that have an address.
@@ -100,26 +120,30 @@ impl PrivateNetwork {
     }
 
     pub(crate) fn release(&mut self, vm: VmId) {
-        self.hosts.remove(&vm);
+        if let Some(host) = self.hosts.by_vm.remove(&vm) {
+            self.hosts.taken.remove(&host);
+        }
     }
 
     /// Gives a VM the next free address. The subnet counts only for the first VM.
     pub(crate) fn assign(&mut self, vm: VmId, subnet: Subnet) {
         let host = self.next_free().expect("the check of the card has found a free address");
         (self.subnet, self.last) = (self.subnet.or(Some(subnet)), host);
-        self.hosts.insert(vm, host);
+        self.hosts.by_vm.insert(vm, host);
+        self.hosts.taken.insert(host);
     }
 
     /// Returns the VMs that have an address.
     pub(crate) fn vms(&self) -> impl Iterator<Item = &VmId> {
-        self.hosts.keys()
+        self.hosts.by_vm.keys()
     }
 
     pub(crate) fn next_free(&self) -> Option<u16> {
         let of_clients = self.clients.values().map(|client| client.address.to_bits() as u16);
-        let taken: BTreeSet<u16> = self.hosts.values().copied().chain(of_clients).collect();
+        let of_clients: BTreeSet<u16> = of_clients.collect();
+        let is_taken = |host: &u16| self.hosts.taken.contains(host) || of_clients.contains(host);
         let later = self.last.saturating_add(1).max(*HOSTS.start())..=*HOSTS.end();
         // Some programs take an address that ends in 0 or 255 for that of a network.
-        later.chain(HOSTS).find(|host| !matches!(host & 0xff, 0 | 0xff) && !taken.contains(host))
+        later.chain(HOSTS).find(|host| !matches!(host & 0xff, 0 | 0xff) && !is_taken(host))
     }
 }

@@ -73,6 +73,7 @@ impl State {
         let are_of_images = self.boot_modes.keys().all(|id| self.images.contains_key(id));
         ensure(are_of_vms && are_of_images, || "there are details of an unknown vm or image".into())?;
         self.check_definitions()?;
+        self.check_index()?;
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
         ensure(names.len() == self.vms.len(), || "two vms have one name".into())?;
         self.vms.iter().try_for_each(|(id, vm)| {

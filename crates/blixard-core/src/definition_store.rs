@@ -46,7 +46,9 @@ impl State {
         self.set_options(vm.id, definition.to_options(resize));
         let additions = additions(&self.released_definition(&vm), &definition);
         self.definitions.0.insert(vm.id, Stored { definition, additions });
-        self.vms.insert(vm.id, vm);
+        let id = vm.id;
+        self.vms.insert(id, vm);
+        self.reindex(id);
     }
 
     /// Ends the pending change of a VM's size: the VM then reserves only its new size.
@@ -55,6 +57,7 @@ impl State {
         if let Some(resize) = options.resize.take() {
             vm.reserve(resize.to);
             self.set_options(id, options);
+            self.reindex(id);
         }
     }
 
@@ -62,6 +65,7 @@ impl State {
         self.definitions.0.remove(&id);
         self.vm_options.remove(&id);
         self.network.release(id);
+        self.reindex(id);
     }
 
     /// Returns what a snapshot has to store in addition to the released forms.

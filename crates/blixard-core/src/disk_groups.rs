@@ -235,22 +235,26 @@ impl State {
         here.filter_map(|(disk, _)| self.vms.get(&VmId(disk.0))).chain(without_disk)
     }
 
-    /// Returns the space that each volume and each replica reserves on its node, in MiB.
-    pub(crate) fn storage_reservations(&self) -> impl Iterator<Item = (NodeId, u64)> {
+    /// Returns the space that each volume and each replica reserves on the selected nodes, in MiB.
+    pub(crate) fn storage_reservations(
+        &self,
+        is_selected: impl Fn(NodeId) -> bool + Copy,
+    ) -> impl Iterator<Item = (NodeId, u64)> {
         let size_of = |disk: &DiskId| match self.storage.volumes.get(disk) {
             Some(volume) => volume.definition.size.0,
             None => self.vms.get(&VmId(disk.0)).map_or(0, |vm| vm.reserved().disk_mib),
         };
         let replicas = self.storage.replicas.iter().flat_map(move |(disk, replicas)| {
             // The disk itself reserves the space on the node that promotes it.
-            let promoting = self.storage.promotions.get(disk).map(|promotion| promotion.node);
-            let counted = replicas.iter().filter(move |(node, it)| it.is_wanted() && Some(**node) != promoting);
+            let promotes = move |node| self.storage.promotions.get(disk).is_some_and(|it| it.node == node);
+            let counted =
+                replicas.iter().filter(move |(node, it)| is_selected(**node) && it.is_wanted() && !promotes(**node));
             counted.map(move |(node, _)| (*node, size_of(disk)))
         });
         self.storage
             .volumes
             .values()
-            .filter_map(|volume| Some((volume.node?, volume.definition.size.0)))
+            .filter_map(move |volume| Some((volume.node.filter(|node| is_selected(*node))?, volume.definition.size.0)))
             .chain(replicas)
     }
 

@@ -11,9 +11,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use load::Load;
+pub(crate) use load::{Demand, Load};
 
 use crate::definition::Record;
+use crate::index::VmSet;
 use crate::{Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName};
 
 /// One whole, for shares in millionths.
@@ -199,11 +200,11 @@ impl State {
     /// Returns the sum of the resources that the VMs, volumes and replicas on a node take, with those that move there.
     pub fn used_on(&self, node: NodeId) -> Resources {
         let arriving = self.vms_moving_to(node).map(|vm| Resources { disk_mib: 0, ..vm.reserved() });
-        self.vms_on(node).map(Vm::reserved).chain(arriving).fold(self.storage_on(node), Resources::plus)
+        arriving.fold(self.reserved_on(node).plus(self.storage_on(node)), Resources::plus)
     }
 
     fn storage_on(&self, node: NodeId) -> Resources {
-        let here = self.storage_reservations().filter(|(on, _)| *on == node);
+        let here = self.storage_reservations(move |on| on == node);
         disk(here.fold(0, |sum, (_, mib)| sum.saturating_add(mib)))
     }
 
@@ -230,16 +231,17 @@ impl State {
 
     /// Returns the load of each node, without the vm `excluded`.
     pub(crate) fn loads(&self, excluded: Option<&Vm>) -> BTreeMap<NodeId, Load<'_>> {
-        let mut loads: BTreeMap<NodeId, Load<'_>> = self.nodes.keys().map(|id| (*id, Load::default())).collect();
-        for vm in self.vms.values().filter(|vm| excluded.is_none_or(|excluded| excluded.id != vm.id)) {
-            if let Some(load) = vm.placement.and_then(|placement| loads.get_mut(&placement.node)) {
-                load.add(self, vm);
-            }
+        let mut loads: BTreeMap<_, _> = self.nodes.keys().map(|id| (*id, self.load_of_vms(*id))).collect();
+        if let Some(vm) = excluded.and_then(|excluded| self.vms.get(&excluded.id))
+            && let Some(load) = vm.placement.and_then(|placement| loads.get_mut(&placement.node))
+        {
+            load.remove(vm);
+            load.used = load.used.minus(disk(vm.reserved().disk_mib));
         }
         for (vm, to) in self.moves.arrivals().filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to))) {
             loads.entry(to).and_modify(|load| load.add_moving(self, vm, 0));
         }
-        for (node, mib) in self.storage_reservations() {
+        for (node, mib) in self.storage_reservations(|_| true) {
             loads.entry(node).and_modify(|load| load.add_disk(mib));
         }
         loads
@@ -247,12 +249,21 @@ impl State {
 
     /// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
     pub(crate) fn can_carry(&self, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
-        self.fit(node, vm, &self.load_of(node.id), None)
+        self.fit(node, &self.demand_of(vm), &self.load_of(node.id), None)
+    }
+
+    pub(crate) fn demand_of<'a>(&'a self, vm: &'a Vm) -> Demand<'a> {
+        Demand { vm, definition: self.definition(vm), images: self.images_of(vm).collect() }
+    }
+
+    fn load_of_vms(&self, node: NodeId) -> Load<'_> {
+        let vms = self.vms_in(VmSet::ExclusiveOn(Some(node))).map(|vm| self.definition(vm)).collect();
+        Load { used: self.reserved_on(node), vms }
     }
 
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
-        let mut load = Load { used: self.storage_on(node), vms: Vec::new() };
-        self.vms_on(node).for_each(|placed| load.add(self, placed));
+        let mut load = self.load_of_vms(node);
+        load.used = load.used.plus(self.storage_on(node));
         self.vms_moving_to(node).for_each(|arriving| load.add_moving(self, arriving, 0));
         load
     }
@@ -336,9 +347,9 @@ impl State {
         self.lans.missing(node, vm).map_or(Ok(()), |network| Err(lacks(NETWORK_LABEL, network)))
     }
 
-    /// Returns the definitions of the other VMs on a node.
+    /// Returns the definitions of the other VMs on a node that may collide with a VM.
     fn neighbours(&self, node: &Node, vm: &Vm) -> impl Iterator<Item = Cow<'_, VmDefinition>> {
-        self.vms_on(node.id)
+        self.vms_in(VmSet::ExclusiveOn(Some(node.id)))
             .chain(self.vms_moving_to(node.id))
             .filter(|other| other.id != vm.id)
             .map(|other| self.definition(other))
@@ -349,26 +360,26 @@ impl State {
     pub(crate) fn fit(
         &self,
         node: &Node,
-        vm: &Vm,
+        demand: &Demand<'_>,
         load: &Load<'_>,
         reachable: Option<&BTreeSet<NodeId>>,
     ) -> Result<Fit, RefusalReason> {
         let is_reachable = |id: &NodeId| reachable.is_none_or(|reachable| reachable.contains(id));
+        let Demand { vm, definition, images } = demand;
         if vm.desired.deleting {
             return Err(RefusalReason::Deleting);
         }
-        let definition = self.definition(vm);
-        check_node(&definition, node)?;
+        check_node(definition, node)?;
         if !is_reachable(&node.id) {
             return Err(RefusalReason::NotReachable);
         }
         self.check_no_cordon(node.id)?;
-        self.check_devices(node.id, &definition)?;
-        for other in &load.vms {
-            check_group(&definition, other)?;
-            check_ports(&definition, other)?;
+        self.check_devices(node.id, definition)?;
+        for other in load.vms.iter().filter(|_| definition.is_exclusive()) {
+            check_group(definition, other)?;
+            check_ports(definition, other)?;
         }
-        let holds_image = self.image_for(node, vm, is_reachable)?;
+        let holds_image = self.holds_images(node, images.iter().copied(), is_reachable)?;
         let needs = vm.reserved().plus(disk(self.volumes_mib_for(vm, node.id)));
         check_resources(node.capacity.allocatable(), load.used, needs)?;
         Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
@@ -381,7 +392,16 @@ impl State {
         vm: &Vm,
         is_reachable: impl Fn(&NodeId) -> bool,
     ) -> Result<bool, RefusalReason> {
-        self.images_of(vm).try_fold(true, |holds, image| Ok(self.holds_image(node, image, &is_reachable)? && holds))
+        self.holds_images(node, self.images_of(vm), is_reachable)
+    }
+
+    fn holds_images(
+        &self,
+        node: &Node,
+        mut images: impl Iterator<Item = crate::ImageId>,
+        is_reachable: impl Fn(&NodeId) -> bool,
+    ) -> Result<bool, RefusalReason> {
+        images.try_fold(true, |holds, image| Ok(self.holds_image(node, image, &is_reachable)? && holds))
     }
 
     fn holds_image(

@@ -32,6 +32,7 @@ mod handover;
 mod history;
 mod ids;
 mod image;
+mod index;
 mod lan;
 mod level;
 pub mod limits;
@@ -95,6 +96,8 @@ pub use ids::{
     Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
+#[doc(hidden)]
+pub use index::VmIndex;
 pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};

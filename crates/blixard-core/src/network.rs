@@ -12,6 +12,7 @@ mod reach;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use crate::index::VmSet;
 use crate::limits::{self, Checked};
 use crate::{
     CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Subnet, Vm, VmDefinition, VmId,
@@ -38,7 +39,7 @@ impl State {
 
     /// Returns the VMs that have a card in a LAN.
     pub fn vms_in_lan(&self, name: &LanName) -> impl Iterator<Item = &Vm> {
-        self.vms.values().filter(move |vm| self.definition(vm).lan_cards().any(|(own, _)| own == name))
+        self.vms_in(VmSet::InLan).filter(move |vm| self.definition(vm).lan_cards().any(|(own, _)| own == name))
     }
 
     /// Checks that a VM can have its cards beside all other VMs.
@@ -73,7 +74,7 @@ impl State {
             {
                 return Err(Rejection::UnknownNode(node));
             }
-            for other in self.vms.values().filter(|vm| vm.id != id) {
+            for other in self.vms_in(VmSet::Publishing).filter(|vm| vm.id != id) {
                 // The scheduler keeps two VMs apart that publish a port on their own hosts.
                 let collides =
                     |taken: &&Publication| port.collides_with(taken) && (port.at.is_some() || taken.at.is_some());

@@ -67,7 +67,8 @@ impl State {
                 continue;
             }
             let mut has: BTreeSet<NodeId> = image.holders.union(&image.wanted).copied().collect();
-            has.extend(self.vms_using(image.id).filter_map(|vm| vm.placement).map(|placement| placement.node));
+            let is_needed_on = |node: &&NodeId| self.vms_on(**node).any(|vm| self.uses_image(vm, image.id));
+            has.extend(sharing_nodes.difference(&image.holders).filter(is_needed_on));
             has.extend(self.prefetches_of(image.id).filter(|(_, prefetch)| !prefetch.is_refused).map(|(node, _)| node));
             let assigned: BTreeSet<NodeId> = self.prefetches_of(image.id).map(|(node, _)| node).collect();
             for reason in reasons {

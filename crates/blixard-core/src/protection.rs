@@ -68,8 +68,11 @@ impl State {
     /// Returns true if a node has to ask for its lease: for its guests, or to show that it is back.
     pub fn needs_lease(&self, node: NodeId) -> bool {
         self.is_fenced(node)
-            || self.protected_vms().any(|(_, at, _)| at.node == node)
-            || self.vms_moving_to(node).any(|vm| self.availability.protections.contains_key(&vm.id))
+            || !self.availability.protections.is_empty()
+                && self
+                    .vms_on(node)
+                    .chain(self.vms_moving_to(node))
+                    .any(|vm| self.availability.protections.contains_key(&vm.id))
     }
 
     /// Returns the orders that the guards of a node have to get once.
@@ -80,7 +83,11 @@ impl State {
             Some(protection) => Some((vm.id, GuardOrder::Enforce(vm.placement?, protection.number))),
             None => Some((vm.id, GuardOrder::Release(*last_number))),
         };
-        self.vms_on(node).filter(|vm| leases.contains_key(&node) && vm.should_run()).filter_map(order).collect()
+        self.vms_on(node)
+            .take_while(|_| leases.contains_key(&node))
+            .filter(|vm| vm.should_run())
+            .filter_map(order)
+            .collect()
     }
 
     /// Returns the VMs that a grant under this lease epoch covers, or none if this state has another lease epoch.

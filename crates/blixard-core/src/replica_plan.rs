@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fit::check_labels;
+use crate::index::VmSet;
 use crate::{DiskGroup, DiskId, Node, NodeId, Replica, State, VmId};
 
 /// Nodes as the leader sees them, and the space that each has left in MiB.
@@ -24,9 +25,8 @@ impl State {
         present: &BTreeSet<NodeId>,
         reachable: &BTreeSet<NodeId>,
     ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
-        let needs_one =
-            |vm: &&crate::Vm| self.definition(vm).replicas_wanted() > 0 || self.moves.active.contains_key(&vm.id);
-        let of_vms = self.vms.values().filter(needs_one).map(|vm| DiskId::of_vm(vm.id));
+        let wanting = self.vms_in(VmSet::Replicated).filter(|vm| self.definition(vm).replicas_wanted() > 0);
+        let of_vms = wanting.map(|vm| vm.id).chain(self.moves.active.keys().copied()).map(DiskId::of_vm);
         let others = self.storage.volumes.keys().chain(self.storage.replicas.keys());
         let ids: BTreeSet<DiskId> = of_vms.chain(others.map(|disk| self.group_id_of(*disk))).collect();
         if ids.is_empty() {

@@ -9,6 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::fit::{Fit, Load, RefusalReason};
+use crate::index::VmSet;
 use crate::{NodeId, State, Vm, VmId};
 
 /// Verdict of the scheduler on one node for one vm.
@@ -78,15 +79,15 @@ impl State {
     /// The oldest vm comes first, and each decision takes the earlier ones into account. `reachable` contains the nodes
     /// that the leader hears from.
     pub fn schedule(&self, reachable: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId, u64)> {
-        let mut loads = self.loads(None);
-        let mut decisions = Vec::new();
-        for vm in self.waiting() {
-            let Some((node, epoch)) = self.choose(vm, &mut loads, reachable).zip(vm.epoch.checked_add(1)) else {
-                continue;
-            };
-            decisions.push((vm.id, node, epoch));
-        }
-        decisions
+        self.placements(reachable).collect()
+    }
+
+    /// Returns the decisions of [`schedule`](Self::schedule) one by one, so that only those are made that are used.
+    pub fn placements<'a>(&'a self, reachable: &'a BTreeSet<NodeId>) -> impl Iterator<Item = (VmId, NodeId, u64)> {
+        let waiting = self.waiting();
+        let mut loads = if waiting.is_empty() { Loads::new() } else { self.loads(None) };
+        let place = move |vm: &'a Vm| Some((vm.id, self.choose(vm, &mut loads, reachable)?, vm.epoch.checked_add(1)?));
+        waiting.into_iter().filter_map(place)
     }
 
     /// Returns the verdicts on all nodes for a vm, in the order of the nodes' ids.
@@ -107,11 +108,20 @@ impl State {
     /// [`explain`](Self::explain). All vms together cost about as much as one [`schedule`](Self::schedule), because
     /// many vms may wait.
     pub fn explain_waiting(&self, reachable: &BTreeSet<NodeId>, mut report: impl FnMut(&Vm, Vec<NodeVerdict>)) {
+        self.explanations(reachable).for_each(|(vm, verdicts)| report(vm, verdicts));
+    }
+
+    /// Returns the reports of [`explain_waiting`](Self::explain_waiting) one by one.
+    pub fn explanations<'a>(
+        &'a self,
+        reachable: &'a BTreeSet<NodeId>,
+    ) -> impl Iterator<Item = (&'a Vm, Vec<NodeVerdict>)> {
         let mut loads = self.loads(None);
-        for vm in self.waiting() {
-            report(vm, self.verdicts(vm, &loads, reachable));
+        self.waiting().into_iter().map(move |vm| {
+            let verdicts = self.verdicts(vm, &loads, reachable);
             self.choose(vm, &mut loads, reachable);
-        }
+            (vm, verdicts)
+        })
     }
 
     /// Returns the verdicts on all nodes with these loads, in the order of the nodes' ids.
@@ -130,8 +140,8 @@ impl State {
 
     /// Returns the vms to be placed, oldest first. The id decides ties.
     fn waiting(&self) -> Vec<&Vm> {
-        let is_waiting = |vm: &&Vm| vm.placement.is_none() && !vm.desired.deleting && !self.awaits_failover(vm);
-        let mut waiting: Vec<&Vm> = self.vms.values().filter(is_waiting).collect();
+        let is_waiting = |vm: &&Vm| !vm.desired.deleting && !self.awaits_failover(vm);
+        let mut waiting: Vec<&Vm> = self.vms_in(VmSet::On(None)).filter(is_waiting).collect();
         waiting.sort_by_key(|vm| (vm.created_at, vm.id));
         waiting
     }
@@ -139,22 +149,25 @@ impl State {
     /// Chooses the node for a vm and adds the vm to its load. This is the first node of the [`ranking`](Self::ranking),
     /// found without storing the others: many vms may wait for long, and each is examined in every round.
     fn choose<'a>(&'a self, vm: &'a Vm, loads: &mut Loads<'a>, reachable: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let strategy = self.definition(vm).placement.strategy;
-        let cost = |(id, load): (&NodeId, &Load<'_>)| {
-            let fit = self.fit(self.nodes.get(id)?, vm, load, Some(reachable)).ok()?;
-            Some(((self.volumes_mib_for(vm, *id), fit.cost(strategy)), *id))
+        let demand = self.demand_of(vm);
+        let strategy = demand.definition.placement.strategy;
+        let cost = |(node, load): (&crate::Node, &Load<'_>)| {
+            let fit = self.fit(node, &demand, load, Some(reachable)).ok()?;
+            Some(((self.volumes_mib_for(demand.vm, node.id), fit.cost(strategy)), node.id))
         };
-        let (_, node) = loads.iter().filter_map(cost).min()?;
+        // Both maps have the same keys.
+        let (_, node) = self.nodes.values().zip(loads.values()).filter_map(cost).min()?;
         loads.get_mut(&node)?.add(self, vm);
         Some(node)
     }
 
     fn ranking(&self, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Ranking {
-        let strategy = self.definition(vm).placement.strategy;
+        let demand = self.demand_of(vm);
+        let strategy = demand.definition.placement.strategy;
         let mut ranking = Ranking { fits: Vec::new(), refused: BTreeMap::new() };
         for (id, load) in loads {
             let Some(node) = self.nodes.get(id) else { continue };
-            match self.fit(node, vm, load, Some(reachable)) {
+            match self.fit(node, &demand, load, Some(reachable)) {
                 Ok(fit) => ranking.fits.push(((self.volumes_mib_for(vm, *id), fit.cost(strategy)), *id, fit)),
                 Err(reason) => {
                     ranking.refused.insert(*id, reason);

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::index::VmSet;
 use crate::{
     Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret,
     EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node,
     NodeId, Notifications, Outcome, Points, Prefetch, PrivateNetwork, RequestKey, Settings, Starts, Storage, Token,
-    TokenId, Vm, VmId, VmName,
+    TokenId, Vm, VmId,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -94,14 +95,13 @@ pub struct State {
     /// Names of the nodes' hosts.
     #[serde(skip)]
     pub host_names: BTreeMap<NodeId, String>,
+    /// See [`State::build_index`]. No snapshot has it.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub index: crate::VmIndex,
 }
 
 impl State {
-    /// Returns the vm with this name.
-    pub fn vm_named(&self, name: &VmName) -> Option<&Vm> {
-        self.vms.values().find(|vm| vm.name == *name)
-    }
-
     /// Returns the image with this name.
     pub fn image_named(&self, name: &ImageName) -> Option<&Image> {
         self.images.values().find(|image| image.name == *name)
@@ -114,7 +114,7 @@ impl State {
 
     /// Returns the vms placed on a node.
     pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        self.vms.values().filter(move |vm| vm.placement.is_some_and(|placement| placement.node == node))
+        self.vms_in(VmSet::On(Some(node)))
     }
 
     /// Returns the vms that need an image.

@@ -450,7 +450,9 @@ impl Driver for FakeDriver {
             }
             // Without running vms there is no end to poll for.
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            std::thread::sleep(if watched.is_empty() { left.unwrap_or(CHANGE_POLL) } else { CHANGE_POLL });
+            // A look reads the files of each VM, so many VMs get fewer looks.
+            let poll = CHANGE_POLL.max(Duration::from_millis(watched.len() as u64));
+            std::thread::sleep(if watched.is_empty() { left.unwrap_or(CHANGE_POLL) } else { poll });
         }
     }
 

@@ -48,6 +48,13 @@ pub fn until_next_second() -> Duration {
     Duration::from_secs(1) - Duration::from_nanos(EPOCH.elapsed().subsec_nanos().into())
 }
 
+/// Waits between two rounds of a loop that looks at `items` things in each. The wait grows with their number, so that
+/// the loop takes a bounded share of the processor while the state changes without a pause.
+pub async fn pause(at_least: Duration, items: usize) {
+    const PER_ITEM: Duration = Duration::from_micros(200);
+    tokio::time::sleep(at_least.max(PER_ITEM.saturating_mul(items.try_into().unwrap_or(u32::MAX)))).await;
+}
+
 /// Runs blocking work on a thread of the blocking pool.
 ///
 /// # Errors

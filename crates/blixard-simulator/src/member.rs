@@ -38,6 +38,9 @@ pub(crate) type Observer = Arc<dyn Fn(u64, [u8; 32], &State) + Send + Sync>;
 /// Called for each command that is appended to the log.
 pub(crate) type OnAppend = Arc<dyn Fn(Command) + Send + Sync>;
 
+/// Size of the journal. It is small, so that it is often full.
+const JOURNAL_BYTES: u64 = 64 << 10;
+
 /// Additions to one simulated node: the bug to inject, if any, and the observer.
 #[derive(Clone)]
 pub(crate) struct Hooks {
@@ -46,17 +49,22 @@ pub(crate) struct Hooks {
     pub(crate) on_append: OnAppend,
 }
 
-/// Opens the stores in two files, and joins the group that they name, if any.
+/// Opens the stores in their files, and joins the group that they name, if any.
 pub(crate) async fn start(
     node: NodeId,
     config: RaftConfig,
     link: Arc<dyn Link>,
-    files: [impl StorageBackend; 2],
+    files: [impl StorageBackend; 3],
     hooks: Hooks,
 ) -> anyhow::Result<Raft> {
     let metrics = Arc::new(Metrics::default());
-    let [log, state] = files;
-    let log = LogStore::open(Database::builder().create_with_backend(log)?, PathBuf::from("log"), metrics.clone())?;
+    let ([log, journal, state], log_metrics) = (files, metrics.clone());
+    let open = move || {
+        let db = Database::builder().create_with_backend(log)?;
+        anyhow::Ok(LogStore::open_with_journal(db, journal, JOURNAL_BYTES, log_metrics)?)
+    };
+    // A real process waits for these flushes before it writes to the journal.
+    let log = Simulated::blocking(open).await??;
     let machine = Machine::open(Database::builder().create_with_backend(state)?, PathBuf::from("state"))?;
     let mut settings = settings(config);
     if hooks.planted == Some(Planted::LeaderRestore) {

@@ -115,7 +115,7 @@ pub(crate) fn gather_panics(world: &World, number: u64, process: &Process) {
 
 async fn run(world: Arc<World>, number: u64, key: EndpointId, process: Arc<Process>, start_mode: StartMode) {
     let link = SimLink { world: Arc::downgrade(&world), process: Arc::downgrade(&process), key };
-    let files = world.with_host(number, |host| [host.hardware.disk.open("log"), host.hardware.disk.open("state")]);
+    let files = world.with_host(number, |host| ["log", "journal", "state"].map(|name| host.hardware.disk.open(name)));
     let weak_world = Arc::downgrade(&world);
     let observer = Arc::new(move |index: u64, entry: [u8; 32], state: &blixard_core::State| {
         if let Some(world) = weak_world.upgrade() {
@@ -151,6 +151,7 @@ async fn run(world: Arc<World>, number: u64, key: EndpointId, process: Arc<Proce
         StartMode::Join => join(&world, &raft, number, key).await,
     }
     world.with_host(number, |host| host.is_member = true);
+    drop(process.spawn(raft.clone().keep_commit_mark()));
     drop(process.spawn(leader::run(raft.clone(), Arc::new(Metrics::default()))));
     if let Some(hooks) = world.failover {
         (hooks.start_tasks)(&world, &raft, number);

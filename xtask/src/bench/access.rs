@@ -45,6 +45,20 @@ impl PlainSsh {
         command
     }
 
+    /// Returns a server on loopback that accepts only this key. The key is also its own.
+    pub(super) fn server(&self, sshd: &std::path::Path) -> Command {
+        let mut command = Command::new(sshd);
+        command.args(["-D", "-f", "/dev/null", "-h", &self.key, "-oStrictModes=no", "-oPidFile=none"]);
+        command.args(["-oAuthenticationMethods=publickey", &format!("-oAuthorizedKeysFile={}", self.public_key)]);
+        command.arg(format!("-oListenAddress=127.0.0.1:{}", self.port)).stdin(Stdio::null());
+        command
+    }
+
+    /// Returns the command line of `ssh`, for rsync.
+    pub(super) fn shell(&self) -> String {
+        process::shown(&self.command("ssh"))
+    }
+
     /// Returns a command that runs a program in the guest.
     pub(super) fn exec(&self, program: &str) -> Command {
         let mut command = self.command("ssh");

@@ -107,13 +107,19 @@ pub(super) fn usages(pids: &[u32]) -> Result<Vec<Usage>> {
     pids.iter().map(|pid| Usage::of(*pid)).collect()
 }
 
+/// Returns the metrics of a node.
+pub(super) fn metrics(cluster: &Cluster, node: u64) -> Result<String> {
+    let mut stream = TcpStream::connect(cluster.http_address(node)?).context("connect to a node's HTTP port")?;
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    Ok(answer)
+}
+
 /// Returns the bytes that each node has sent to others since its start, from the node's own metrics.
 fn sent_bytes(cluster: &Cluster, size: u64) -> Result<Vec<f64>> {
     let of = |node| {
-        let mut stream = TcpStream::connect(cluster.http_address(node)?).context("connect to a node's HTTP port")?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
+        let answer = metrics(cluster, node)?;
         let counted = answer.lines().filter(|line| line.starts_with("blixard_transport_sent_bytes_total{"));
         let numbers = counted.map(|line| line.rsplit(' ').next().unwrap_or_default().parse::<f64>());
         let numbers = numbers.collect::<Result<Vec<_>, _>>().context("read a node's metrics")?;

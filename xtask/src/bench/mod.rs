@@ -12,6 +12,7 @@ mod dashboard;
 mod etcd;
 mod failover;
 mod failover_vm;
+mod fleet;
 mod formation;
 mod guest_disk;
 mod guest_net;
@@ -40,6 +41,7 @@ use crate::cluster::{self, Profile};
 use crate::interrupt::Interrupt;
 use crate::{guest, setup, workspace_root};
 use anyhow::{Context, Result, bail};
+pub use fleet::FleetSize;
 use load::Driver;
 use samples::Results;
 use serde_json::json;
@@ -56,6 +58,7 @@ struct Request<'a> {
     driver: &'a Driver,
     runs: u32,
     swarm: SwarmSize,
+    fleet: FleetSize,
     /// Number of nodes in the `idle` benchmark.
     idle_nodes: u64,
 }
@@ -200,6 +203,11 @@ const BENCHES: &[Bench] = &[
         run: scale::run,
     },
     Bench {
+        name: "fleet",
+        about: "three voters with 1,000 light members and 100,000 VMs: placements, load at rest, snapshots, a new node",
+        run: fleet::run,
+    },
+    Bench {
         name: "away",
         about: "processor time of the busiest node while other nodes are unavailable",
         run: away::run,
@@ -212,7 +220,14 @@ const BENCHES: &[Bench] = &[
 ];
 
 /// Runs one benchmark.
-pub fn run(name: Option<&str>, runs: u32, dev: bool, idle_nodes: u64, swarm: SwarmSize) -> Result<()> {
+pub fn run(
+    name: Option<&str>,
+    runs: u32,
+    dev: bool,
+    idle_nodes: u64,
+    swarm: SwarmSize,
+    fleet: FleetSize,
+) -> Result<()> {
     let list = || BENCHES.iter().map(|bench| format!("\n  {:<11} {}", bench.name, bench.about)).collect::<String>();
     let Some(bench) = BENCHES.iter().find(|bench| Some(bench.name) == name) else {
         match name {
@@ -233,7 +248,7 @@ pub fn run(name: Option<&str>, runs: u32, dev: bool, idle_nodes: u64, swarm: Swa
         None => println!("bench: etcd and etcdctl are not on the PATH: measured without a comparison"),
     }
     let request =
-        Request { binary: binaries.blixard(), interrupt: &interrupt, driver: &driver, runs, swarm, idle_nodes };
+        Request { binary: binaries.blixard(), interrupt: &interrupt, driver: &driver, runs, swarm, fleet, idle_nodes };
     let results = (bench.run)(&request)?;
     println!("\n{}", results.table());
     let path = write(bench, profile, etcd.as_deref(), &results)?;

@@ -8,9 +8,12 @@
 //! the gain from three holders, because without limits they compete for the processors.
 //!
 //! For comparison, the benchmark also measures a bare stream of the same transport, which does not verify or store
-//! anything, and rsync from a daemon on loopback, which does not encrypt.
+//! anything, rsync from a daemon on loopback, which does not encrypt, and rsync over ssh. An import is compared
+//! with `cp` and `sync`.
 
 use super::Request;
+use super::access::PlainSsh;
+use super::idle::usages;
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode, TIMEOUT};
 use crate::process::{self, KillOnDrop};
@@ -25,9 +28,11 @@ use std::time::{Duration, Instant};
 pub(super) const IMAGE: &str = "bulk";
 const IMAGE_MIB: u32 = 1024;
 pub(super) const IMAGE_FILE: &str = "bulk.raw";
+const COPY_FILE: &str = "bulk.copy";
+const SSH_COPY_FILE: &str = "bulk.ssh";
 const NODES: u64 = 4;
 /// Lowest allowed speed from one holder, as a fraction of the bare stream's speed.
-const GOAL_FRACTION: f64 = 0.8;
+const GOAL_FRACTION: f64 = 0.9;
 const LIMITED: &str = "limited";
 const LIMITED_MIB: u32 = 256;
 /// Send limit of each holder for the second image, in MiB per second. Three times this rate is well below the speed of
@@ -56,6 +61,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         "fetch from three limited sources",
     ]
     .map(|what| Samples::of(what, "MiB/s"));
+    let sshd = process::find("sshd");
+    if sshd.is_none() {
+        println!("bench: sshd is not on the PATH: measured without rsync over ssh");
+    }
+    let [mut plain, mut over_ssh] = ["cp and sync", "rsync over ssh"].map(|what| Samples::of(what, "MiB/s"));
+    let mut cpu = Samples::of("processor time of all nodes for the fetch from one source", "s/GiB");
     for run in 1..=request.runs {
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CLUSTER_COPIES", "1");
@@ -70,13 +81,27 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let rate_of = |mib: u32, since: Instant| f64::from(mib) / since.elapsed().as_secs_f64();
         let rate = |since: Instant| rate_of(IMAGE_MIB, since);
 
+        // The file is in the page cache and on the disk for both.
+        File::open(&file)?.sync_all()?;
+        plain.add(with_cp(&file).map(|time| f64::from(IMAGE_MIB) / time.as_secs_f64())?);
         let started = Instant::now();
         cluster.ask(1, &["image", "import", "--name", IMAGE, &file.display().to_string()])?;
         import.add(rate(started));
         bare.add(request.driver.stream(IMAGE_MIB, false)?.mib_per_second);
+        let pids = (1..=NODES).map(|node| cluster.pid(node)).collect::<Result<Vec<_>>>()?;
+        let before = usages(&pids)?;
         one.add(copies(&mut cluster, IMAGE, 2).map(rate)?);
+        let seconds: f64 = usages(&pids)?.iter().zip(&before).map(|(now, before)| now.cpu_seconds_since(before)).sum();
+        cpu.add(seconds * 1024.0 / f64::from(IMAGE_MIB));
         if let Some(rsync) = &rsync {
             copied.add(with_rsync(&mut cluster, rsync).map(rate)?);
+        }
+        if let Some((rsync, sshd)) = rsync.as_ref().zip(sshd.as_ref()) {
+            over_ssh.add(with_ssh(&mut cluster, rsync, sshd).map(rate)?);
+        }
+        // The copies of rsync would otherwise reach the disk during the next fetch.
+        for copy in [COPY_FILE, SSH_COPY_FILE].map(|name| cluster.dir().join(name)).iter().filter(|it| it.exists()) {
+            fs::remove_file(copy)?;
         }
         two.add(copies(&mut cluster, IMAGE, 3).map(rate)?);
         three.add(copies(&mut cluster, IMAGE, 4).map(rate)?);
@@ -96,7 +121,19 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         cluster.shut_down()?;
         println!(
             "bench: run {run}: {}",
-            Samples::newest_values(&[&import, &bare, &one, &copied, &two, &three, &limited_one, &limited_three])
+            Samples::newest_values(&[
+                &plain,
+                &import,
+                &bare,
+                &one,
+                &cpu,
+                &copied,
+                &over_ssh,
+                &two,
+                &three,
+                &limited_one,
+                &limited_three
+            ])
         );
     }
     let fraction =
@@ -106,8 +143,35 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         limited_three.ratio(&limited_one),
         GOAL_GAIN,
     );
-    let all = vec![import, one, two, three, bare, copied, limited_one, limited_three];
-    Ok(Results { all, goals: [fraction, gain].into_iter().flatten().collect() })
+    let goals = [
+        fraction,
+        Goal::at_least("fetch from one source, as a multiple of rsync over ssh", one.ratio(&over_ssh), 1.5),
+        Goal::at_most("processor seconds for each GiB of it", cpu.median(), 6.0),
+        Goal::at_least("import, as a fraction of cp and sync", import.ratio(&plain), 0.8),
+        gain,
+    ];
+    let all = vec![import, plain, one, cpu, two, three, bare, copied, over_ssh, limited_one, limited_three];
+    Ok(Results { all, goals: goals.into_iter().flatten().collect() })
+}
+
+/// Returns the time for a copy of a file that is on the disk.
+fn with_cp(file: &Path) -> Result<Duration> {
+    let (copy, started) = (file.with_file_name(COPY_FILE), Instant::now());
+    process::output(Command::new("cp").args([file, &copy]))?;
+    process::output(Command::new("sync").arg(&copy))?;
+    let time = started.elapsed();
+    Ok(fs::remove_file(copy).map(|()| time)?)
+}
+
+/// Copies the image file with rsync from an ssh server on loopback, and returns the time at which that began.
+fn with_ssh(cluster: &mut Cluster, rsync: &Path, sshd: &Path) -> Result<Instant> {
+    let (ssh, dir) = (PlainSsh::new(cluster)?, cluster.dir().to_owned());
+    let _server = start_daemon(&mut ssh.server(sshd), ssh.port).context("start sshd")?;
+    let (from, started) = (format!("127.0.0.1:{}", dir.join(IMAGE_FILE).display()), Instant::now());
+    process::output(
+        Command::new(rsync).args(["--whole-file", "-e", &ssh.shell(), &from]).arg(dir.join(SSH_COPY_FILE)),
+    )?;
+    Ok(started)
 }
 
 /// Copies the image file with rsync, and returns the time at which that began.
@@ -115,7 +179,7 @@ fn with_rsync(cluster: &mut Cluster, rsync: &Path) -> Result<Instant> {
     let dir = cluster.dir().to_owned();
     let (port, _daemon) = rsync_daemon(cluster, rsync, &dir)?;
     let started = Instant::now();
-    let (from, to) = (format!("rsync://127.0.0.1:{port}/bulk/{IMAGE_FILE}"), dir.join("bulk.copy"));
+    let (from, to) = (format!("rsync://127.0.0.1:{port}/bulk/{IMAGE_FILE}"), dir.join(COPY_FILE));
     process::output(Command::new(rsync).args(["--whole-file", &from]).arg(&to))?;
     if fs::metadata(&to)?.len() != u64::from(IMAGE_MIB) << 20 {
         bail!("rsync copied only a part of the image");

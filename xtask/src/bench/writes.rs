@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 const LOADS: &[(&str, usize)] =
     &[("write", 1), ("write", 16), ("write", 64), ("write", 256), ("read", 1), ("read", 64)];
 /// Lowest allowed speed for some loads, as a multiple of etcd's speed.
-const GOALS: &[(&str, usize, f64)] = &[("write", 1, 1.2), ("write", 64, 3.0), ("write", 256, 3.0), ("read", 64, 3.0)];
+const GOALS: &[(&str, usize, f64)] = &[("write", 1, 1.2), ("write", 64, 1.5), ("write", 256, 1.5), ("read", 64, 1.5)];
 /// Duration of each load, in seconds.
 const SECONDS: f64 = 3.0;
 

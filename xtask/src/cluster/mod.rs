@@ -134,7 +134,7 @@ impl Cluster {
         self.data_dir(id).join(format!("node-{id}-registry.json"))
     }
 
-    fn log(&self, id: u64) -> PathBuf {
+    pub(crate) fn log(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}.log"))
     }
 

@@ -11,13 +11,17 @@ use crate::views::{DefinedView, DefinitionView, DeleteDefinition, LabelFilter, P
 /// Messages with which releases 0.1.0 and 0.2.0 answer a request for a path that they do not know.
 const UNKNOWN_PATH: [&str; 2] = ["there is no such request in this API", "the API has no such path"];
 
+/// Number of VMs in one page of a list.
+const PAGE_VMS: usize = 2000;
+
 impl Client {
     /// Lists the definitions of the VMs whose labels meet all filters, by name.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn definitions(&self, filters: &[LabelFilter]) -> Result<Vec<DefinitionView>, ClientError> {
-        self.get(&format!("/v1/definitions?stale=false{}", label_query(filters))).await
+        let path = format!("/v1/definitions?stale=false{}", label_query(filters));
+        self.all_pages(&path, |view: &DefinitionView| &view.definition.name).await
     }
 
     /// Returns the definition of a VM.
@@ -53,10 +57,31 @@ impl Client {
     /// See [`ClientError`].
     pub async fn vms_with_labels(&self, stale: bool, filters: &[LabelFilter]) -> Result<Vec<VmView>, ClientError> {
         let path = format!("/v1/vms?stale={stale}{}{}", label_query(filters), self.fallback_query('&'));
-        let mut vms: Vec<VmView> = self.get(&path).await?;
+        let mut vms = self.all_pages(&path, |vm: &VmView| &vm.name).await?;
         // Nodes before release 0.3.0 ignore the filters.
         vms.retain(|vm| LabelFilter::all_match(filters, &vm.options.labels));
         Ok(vms)
+    }
+
+    /// Reads a list of VMs page by page. A long list in one response would delay the writes of its node.
+    async fn all_pages<T: serde::de::DeserializeOwned>(
+        &self,
+        path: &str,
+        name: fn(&T) -> &VmName,
+    ) -> Result<Vec<T>, ClientError> {
+        let mut all: Vec<T> = Vec::new();
+        loop {
+            let last = all.last().map(name);
+            let after = last.map_or_else(String::new, |last| format!("&after={last}"));
+            let mut page: Vec<T> = self.get(&format!("{path}&limit={PAGE_VMS}{after}")).await?;
+            // Nodes before release 0.3.0 send the whole list each time.
+            page.retain(|item| Some(name(item)) > last);
+            let is_last = page.len() != PAGE_VMS;
+            all.extend(page);
+            if is_last {
+                return Ok(all);
+            }
+        }
     }
 }
 

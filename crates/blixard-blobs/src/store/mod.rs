@@ -43,7 +43,7 @@ pub(super) use reading::Reading;
 use scan::scan;
 pub(super) use sealing::{is_sealed, seal_file};
 pub(super) use temp::Temp;
-pub(super) use writing::Writer;
+pub(super) use writing::{WRITE_OUT_BYTES, Writer, begin_write_out};
 
 /// File with the names, beside the folder with the blobs.
 const NAMES: &str = "names.json";

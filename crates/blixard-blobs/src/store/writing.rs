@@ -23,7 +23,7 @@ use blixard_runtime::tasks::blocking;
 const SLICES_MAX: usize = 1024;
 
 /// Bytes written before the kernel is asked to start flushing them to disk. Sealing the blob has to wait for the rest.
-const WRITE_OUT_BYTES: u64 = 16 << 20;
+pub(crate) const WRITE_OUT_BYTES: u64 = 16 << 20;
 
 /// Writer for one blob. Several may write to the same blob at once.
 #[derive(Debug)]
@@ -179,7 +179,7 @@ fn write_all_at(file: &File, mut pieces: Vec<(u64, &[u8])>) -> io::Result<()> {
 /// Tells the kernel to start flushing a file to disk while the rest is still arriving. On its own, it starts when a
 /// tenth of the memory is dirty, or after half a minute, and sealing the file would wait for all of that.
 #[allow(unsafe_code)]
-fn begin_write_out(file: &File) {
+pub(crate) fn begin_write_out(file: &File) {
     // SAFETY: the call takes only numbers, and the file is open.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     if result != 0 {

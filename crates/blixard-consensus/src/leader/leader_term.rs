@@ -16,11 +16,13 @@ pub(super) struct LeaderTerm {
     others: BTreeMap<NodeId, Instant>,
     /// Nodes that answer, with the time since when they have done so without interruption.
     answering: BTreeMap<NodeId, Instant>,
+    /// Facts of the last round, if they led to no decision about VMs.
+    pub(super) settled: Option<super::VmFacts>,
 }
 
 impl LeaderTerm {
     pub(super) fn new(term: u64, now: Instant) -> Self {
-        Self { term, since: now, others: BTreeMap::new(), answering: BTreeMap::new() }
+        Self { term, since: now, others: BTreeMap::new(), answering: BTreeMap::new(), settled: None }
     }
 
     /// Returns the duration of the leadership in milliseconds.

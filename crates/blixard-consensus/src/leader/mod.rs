@@ -6,6 +6,7 @@
 mod handover;
 mod leader_term;
 mod level;
+mod vm_plan;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tracing::{Instrument, info_span};
 use crate::{Environment, GroupView, Raft};
 pub use handover::prefer_nearest_leader;
 use leader_term::LeaderTerm;
+use vm_plan::{VmFacts, VmPlan};
 
 /// Maximum wait between two rounds of the leader. Nodes that have stopped answering are noticed only in a round.
 const TICK: Duration = Duration::from_millis(250);
@@ -48,17 +50,6 @@ fn schedulable_nodes(view: &GroupView, members: &BTreeSet<NodeId>, leader_ms: u6
     let heard = view.heard_from(members, u64::MAX, HEALTHY_WITHIN_MS);
     let is_unheard = |node: &NodeId| *node != view.node && matches!(view.silent_ms.get(node), Some(None));
     (leader_ms >= FIRST_ANSWERS_MS || !members.iter().any(is_unheard)).then_some(heard)
-}
-
-/// Plans with the open nodes that are not set aside. The others get what is left in a later round.
-fn on_steady_nodes<T>(
-    open: Option<&BTreeSet<NodeId>>,
-    set_aside: &BTreeSet<NodeId>,
-    plan: impl Fn(&BTreeSet<NodeId>) -> Vec<T>,
-) -> Vec<T> {
-    let Some(open) = open else { return Vec::new() };
-    let first = if set_aside.is_empty() { Vec::new() } else { plan(&(open - set_aside)) };
-    if first.is_empty() { plan(open) } else { first }
 }
 
 /// Does the leader's work whenever this node leads. Never returns.
@@ -144,15 +135,14 @@ fn raft_view(view: &GroupView, leader_term: &LeaderTerm, now: Instant) -> RaftVi
 async fn run_round<E: Environment>(
     raft: &Raft<E>,
     view: &GroupView,
-    leader_term: &LeaderTerm,
+    leader_term: &mut LeaderTerm,
     now: Instant,
 ) -> anyhow::Result<()> {
     let leader_ms = leader_term.age_ms(now);
-    let (step, placements, copies, ahead, mut notes) = raft.read(|state| {
+    let (step, placements, copies, ahead, mut notes) = raft.read_with_index(|state, index| {
         let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
         let raft_view = raft_view(view, leader_term, now);
         let (open, set_aside) = (schedulable_nodes(view, &members, leader_ms), state.nodes_set_aside(E::wall_clock()));
-        let placements = on_steady_nodes(open.as_ref(), &set_aside, |open| state.schedule(open));
         let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
         let notes = state.plan_notes(&raft_view, view.term);
         let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
@@ -160,12 +150,16 @@ async fn run_round<E: Environment>(
         let ends = ends.map(|(image, node)| Change::EndPrefetch { image, node, is_refused: false });
         let begins = state.plan_prefetches(&steady, E::wall_clock()).into_iter();
         let begins = begins.map(|(image, node, reason)| Change::Prefetch { image, node, reason });
-        let replicas = on_steady_nodes(open.as_ref(), &set_aside, |open| state.plan_replicas(&present, open));
-        let replicas = replicas.into_iter().map(|(group, nodes)| Change::SetReplicas { group, nodes });
-        let protections = state.plan_protections(view.voters.len()).into_iter().map(Change::Availability);
-        let drains = open.iter().flat_map(|open| state.plan_drains(open, E::wall_clock()));
-        let ahead: Vec<Change> = protections.chain(drains).chain(ends).chain(begins).chain(replicas).collect();
-        (state.plan_membership(&raft_view), placements, state.plan_copies(&present), ahead, notes)
+        let drains: Vec<_> = open.iter().flat_map(|open| state.plan_drains(open, E::wall_clock())).collect();
+        let copies = state.plan_copies(&present);
+
+        let facts = VmFacts { index, voters: view.voters.len(), open, set_aside, present };
+        let plan = if leader_term.settled.as_ref() == Some(&facts) { VmPlan::default() } else { facts.plan(state) };
+        leader_term.settled = plan.is_empty().then_some(facts);
+        let VmPlan { placements, protections, replicas } = plan;
+        let ahead: Vec<Change> =
+            protections.into_iter().chain(drains).chain(ends).chain(begins).chain(replicas).collect();
+        (state.plan_membership(&raft_view), placements, copies, ahead, notes)
     });
     let placements = placements.into_iter().map(|(id, node, epoch)| {
         let place = || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0);
@@ -359,7 +353,7 @@ mod tests {
         let mut view = raft.view();
         view.term -= 1;
         let now = Instant::now();
-        run_round(&raft, &view, &LeaderTerm::new(view.term, now), now).await.unwrap();
+        run_round(&raft, &view, &mut LeaderTerm::new(view.term, now), now).await.unwrap();
         assert!(raft.is_joint(), "the change was completed by a view of an earlier term");
         raft.shutdown().await;
         transport.close().await;

@@ -4,11 +4,14 @@
 //! without a leader applies its log only up to the mark. Its state would then be older than before the restart.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use blixard_core::FeatureLevel;
 use tokio::sync::mpsc;
 
-use super::{COMMITTED, LogStore, LogView, Write, encode};
+use super::{Change, LogStore, Requester, Write};
 use crate::{Environment, Raft};
 
 /// Time between an applied entry and the write of the mark. Entries in this time share the write.
@@ -17,18 +20,18 @@ const SAVE_AFTER: Duration = Duration::from_secs(1);
 /// Writer of the mark. It does not keep the log's file open.
 #[derive(Clone)]
 pub(crate) struct CommitMark<E: Environment> {
-    log: LogView,
+    may_journal: Arc<AtomicBool>,
     requests: mpsc::WeakUnboundedSender<Write<E>>,
 }
 
 impl<E: Environment> CommitMark<E> {
     pub(crate) fn of(log: &LogStore<E>) -> Self {
-        Self { log: log.log_view(), requests: log.requests.downgrade() }
+        Self { may_journal: log.may_journal.clone(), requests: log.requests.downgrade() }
     }
 
     async fn save(&self) -> io::Result<()> {
         let (done, saved) = tokio::sync::oneshot::channel();
-        let request = Write::Mark(COMMITTED, encode(&self.log.memory().committed), done);
+        let request = Write(Change::Append(Vec::new()), Requester::Task(done));
         let closed = || io::Error::other("the Raft log is closed");
 
         self.requests.upgrade().ok_or_else(closed)?.send(request).map_err(|_| closed())?;
@@ -37,12 +40,15 @@ impl<E: Environment> CommitMark<E> {
 }
 
 impl<E: Environment> Raft<E> {
-    /// Records on disk how far the log is committed, a second after each applied entry. Never returns.
+    /// Records on disk how far the log is committed, a second after each applied entry. Starts the journal
+    /// when the feature level allows it. Never returns.
     pub async fn keep_commit_mark(self) {
         let mut applied = self.watch();
         loop {
             E::sleep(SAVE_AFTER).await;
             applied.notice();
+            let may_journal = self.read(|state| state.level >= FeatureLevel::THIRD);
+            self.commit_mark.may_journal.store(may_journal, Ordering::Relaxed);
             if let Err(error) = self.commit_mark.save().await {
                 // The writer has logged a failure of the disk.
                 tracing::debug!(%error, "failed to save the commit mark");

@@ -1,6 +1,10 @@
 //! Tests of the log store.
 
+use std::path::Path;
+
+use blixard_runtime::damage::Damage;
 use openraft::StorageError;
+use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
@@ -14,10 +18,19 @@ fn open(path: &Path) -> LogStore<Real> {
     LogStore::open(Database::create(path).unwrap(), path.into(), Arc::default()).unwrap()
 }
 
+async fn close(log: LogStore<Real>) {
+    let held = log.held();
+    drop(log);
+    while held.strong_count() > 0 {
+        tokio::task::yield_now().await;
+    }
+}
+
 impl StoreBuilder<Group<Real>, LogStore<Real>, Machine<Real>, TempDir> for InTempDir {
     async fn build(&self) -> Result<(TempDir, LogStore<Real>, Machine<Real>), StorageError<Group<Real>>> {
         let dir = tempfile::tempdir().unwrap();
         let log = open(&dir.path().join("log.redb"));
+        log.may_journal.store(true, Ordering::Relaxed);
         let path = dir.path().join("state.redb");
         let machine = Machine::open(Database::create(&path).unwrap(), path).unwrap();
         Ok((dir, log, machine))
@@ -38,11 +51,7 @@ async fn a_commit_mark_without_its_entries_is_dropped() {
     log.save_committed(Some(ahead)).await.unwrap();
     // Written with the next request of any kind.
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
-    let held = Arc::downgrade(&log.memory);
-    drop(log);
-    while held.strong_count() > 0 {
-        tokio::task::yield_now().await;
-    }
+    close(log).await;
     let mut log = open(&path);
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(1, 1)));
     assert_eq!(log.read_committed().await.unwrap(), None);
@@ -75,4 +84,43 @@ async fn a_batch_of_entries_fits_into_a_frame() {
     let alone = log.limited_get_log_entries(9, 11).await.unwrap();
     assert_eq!(alone.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), [9]);
     assert_eq!(log.limited_get_log_entries(3, 5).await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn entries_in_the_journal_survive_a_restart_and_their_loss_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("raft");
+    crate::prepare(&dir, false).unwrap();
+    let (path, journal) = (dir.join("log.redb"), dir.join("log.journal"));
+    let mut log = open(&path);
+    log.blocking_append([entry(0, 9)]).await.unwrap();
+    assert!(!journal.exists(), "earlier releases cannot read a journal");
+
+    // The large entries fill the journal once. The truncated ones must not come back.
+    log.may_journal.store(true, Ordering::Relaxed);
+    for index in 1..8 {
+        log.blocking_append([entry(index, 700 << 10)]).await.unwrap();
+    }
+    log.truncate_after(Some(log_id(6))).await.unwrap();
+    log.blocking_append([entry(7, 1), entry(8, 1)]).await.unwrap();
+    log.purge(log_id(7)).await.unwrap();
+    log.save_committed(Some(log_id(8))).await.unwrap();
+    let database = std::fs::read(&path).unwrap();
+    log.blocking_append([entry(9, 2)]).await.unwrap();
+    assert!(std::fs::read(&path).unwrap() == database, "an append has changed the database");
+    close(log).await;
+
+    let (good, problem) = (std::fs::read(&journal).unwrap(), || crate::prepare(&dir, true).unwrap_err());
+    std::fs::write(&journal, [&[!good[0]], &good[1..]].concat()).unwrap();
+    assert!(problem().downcast::<Damage>().unwrap().to_string().contains("log.journal is damaged: sector 0 of"));
+    std::fs::remove_file(&journal).unwrap();
+    assert!(problem().downcast::<Damage>().unwrap().to_string().contains("log.journal is missing"));
+    std::fs::write(&journal, good).unwrap();
+    for _ in 0..2 {
+        crate::prepare(&dir, true).unwrap();
+        let mut log = open(&path);
+        assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(8, 1), entry(9, 2)]);
+        assert_eq!(log.read_committed().await.unwrap(), Some(log_id(8)));
+        close(log).await;
+    }
 }

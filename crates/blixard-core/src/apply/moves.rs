@@ -222,10 +222,17 @@ impl State {
         self.check_not_moving(id)?;
         let shrinks = self.vms.get(&id).is_some_and(|vm| self.wanted_size(vm) != vm.reserved_size());
         let is_suspended = self.moves.suspended.contains_key(&id);
+        let has_nvme =
+            self.vms.get(&id).is_some_and(|vm| self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme);
         let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
         if vm.is_running() && shrinks {
             return Err(Rejection::Impossible(format!(
                 "VM {} gets a smaller size at its next start: restart it first",
+                vm.name
+            )));
+        } else if vm.is_running() && has_nvme {
+            return Err(Rejection::Impossible(format!(
+                "QEMU cannot save a guest with NVMe: stop VM {} instead, or give it another --disk-bus",
                 vm.name
             )));
         } else if vm.is_running() {

@@ -145,6 +145,7 @@ impl State {
             vm.desired.power = Power::Off;
             !vm.desired.deleting
         });
+        detached.iter().for_each(|vm| self.reindex(*vm));
         for vm in detached {
             self.guests.remove(&vm);
             self.availability.protections.remove(&vm);

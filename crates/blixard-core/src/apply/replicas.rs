@@ -60,7 +60,8 @@ impl State {
 
     /// Forgets the replicas of a removed node, and that it has volumes.
     pub(super) fn remove_storage_of(&mut self, node: NodeId) {
-        let waiting: Vec<VmId> = self.vms.values().filter(|vm| self.awaits_failover(vm)).map(|vm| vm.id).collect();
+        let waiting: Vec<VmId> =
+            self.vms_in(crate::index::VmSet::On(None)).filter(|vm| self.awaits_failover(vm)).map(|vm| vm.id).collect();
         self.storage.replicas.retain(|_, replicas| {
             replicas.remove(&node);
             !replicas.is_empty()
@@ -180,6 +181,7 @@ impl State {
         (vm.placement, vm.observed) = (Some(Placement { node, epoch: vm.epoch }), None);
 
         let run = vm.desired.run;
+        self.reindex(id);
         self.guests.remove(&id);
         self.disks.entry(DiskId::of_vm(id)).and_modify(|disk| disk.holders.clear());
         self.cancel_jobs(id, "the VM has failed over to another node");

@@ -132,6 +132,7 @@ impl State {
         vm.placement = Some(Placement { node, epoch });
         vm.observed = None;
         let answer = vm.answer();
+        self.reindex(id);
         self.add_disk_of(id);
         self.drop_replicas_of(DiskId::of_vm(id));
         self.assign_volumes(id);

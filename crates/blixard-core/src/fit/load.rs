@@ -5,23 +5,31 @@ use std::borrow::Cow;
 use super::{WHOLE_PPM, disk};
 use crate::{Capacity, Resources, State, Vm, VmDefinition};
 
+/// A VM with what it needs of a node. The scheduler looks that up once for all nodes.
+pub(crate) struct Demand<'a> {
+    pub(crate) vm: &'a Vm,
+    pub(crate) definition: Cow<'a, VmDefinition>,
+    pub(super) images: Vec<crate::ImageId>,
+}
+
 /// Vms on a node, with the resources that they take.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Load<'a> {
     pub(super) used: Resources,
+    /// Those of the VMs that can keep another one from the node.
     pub(super) vms: Vec<Cow<'a, VmDefinition>>,
 }
 
 impl<'a> Load<'a> {
     pub(crate) fn add(&mut self, state: &'a State, vm: &Vm) {
         self.used = self.used.plus(vm.reserved());
-        self.vms.push(state.definition(vm));
+        self.vms.extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
     }
 
     /// Adds a VM that moves here, with the disk space that no replica has reserved.
     pub(crate) fn add_moving(&mut self, state: &'a State, vm: &Vm, disk_mib: u64) {
         self.used = self.used.plus(Resources { disk_mib, ..vm.reserved() });
-        self.vms.push(state.definition(vm));
+        self.vms.extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
     }
 
     pub(crate) fn add_disk(&mut self, mib: u64) {

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::fit::Load;
+use crate::index::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::{AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, State, UnixMs, Vm, VmId};
 
@@ -145,7 +146,9 @@ impl State {
                 _ => None,
             }
         };
-        self.vms.values().filter_map(change).collect()
+        let protected = self.availability.protections.keys().copied();
+        let ids: BTreeSet<VmId> = self.vms_in(VmSet::Replicated).map(|vm| vm.id).chain(protected).collect();
+        ids.iter().filter_map(|id| change(self.vms.get(id)?)).collect()
     }
 
     /// Returns the nodes that were lost several times lately. They get VMs and replicas only if no other node can.
@@ -163,9 +166,9 @@ impl State {
 
     /// Returns the VMs of these nodes that fail over by themselves, in the order in which they do.
     pub fn movable_vms(&self, nodes: &BTreeSet<NodeId>) -> Vec<&Vm> {
-        let enforced = self.protected_vms().filter(|(_, at, it)| it.is_enforced && nodes.contains(&at.node));
-        let mut vms: Vec<&Vm> =
-            enforced.map(|(vm, ..)| vm).filter(|vm| vm.should_run() && self.definition(vm).ha).collect();
+        let is_enforced = |vm: &&Vm| self.availability.protections.get(&vm.id).is_some_and(|it| it.is_enforced);
+        let enforced = nodes.iter().flat_map(|node| self.vms_on(*node)).filter(is_enforced);
+        let mut vms: Vec<&Vm> = enforced.filter(|vm| vm.should_run() && self.definition(vm).ha).collect();
         vms.sort_by_key(|vm| (Reverse(self.definition(vm).priority), vm.created_at, vm.id));
         vms
     }
@@ -233,7 +236,8 @@ impl State {
 
     /// Returns an entry for each selected VM with `ha`: none if it is protected, otherwise the reason.
     pub fn protection_gaps(&self, is_selected: impl Fn(&Vm) -> bool) -> BTreeMap<VmId, Option<ProtectionGap>> {
-        let vms: Vec<&Vm> = self.vms.values().filter(|vm| is_selected(vm) && self.definition(vm).ha).collect();
+        let vms: Vec<&Vm> =
+            self.vms_in(VmSet::Replicated).filter(|vm| is_selected(vm) && self.definition(vm).ha).collect();
         let nodes: BTreeSet<NodeId> = vms.iter().filter_map(|vm| Some(vm.placement?.node)).collect();
         let loads = if nodes.is_empty() { BTreeMap::new() } else { self.loads(None) };
         let open = self.nodes.keys().copied().filter(|node| !self.history.lost.contains(node)).collect();

@@ -57,9 +57,13 @@ proptest! {
     #[test]
     fn invariants_hold_and_rejected_commands_change_nothing(steps in steps(120)) {
         let mut state = State::default();
+        state.build_index();
         for command in log(&steps) {
-            let before = state.clone();
+            let (before, mut without_index) = (state.clone(), state.clone());
             let outcome = state.apply(&command);
+            prop_assert_eq!(&without_index.apply(&command), &outcome);
+            prop_assert_eq!(&without_index, &state);
+            prop_assert!(state.vms_by_name(None).eq(without_index.vms_by_name(None)));
             prop_assert_eq!(state.check(), Ok(()), "after {:?}", command);
             if outcome.is_err() {
                 let (answered, audit) = (state.answered.clone(), state.audit.clone());

@@ -51,6 +51,7 @@ impl World {
 
     pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
         let mut before = self.state.clone();
+        self.state.build_index();
         let outcome = self.state.apply(command);
         assert_eq!(self.state.check(), Ok(()), "after {command:?}");
         // The old files of a VM that has lost its disk stay for a person.

@@ -9,6 +9,7 @@
 
 mod blixard;
 mod etcd;
+mod fleet;
 mod stream;
 mod tasks;
 
@@ -46,6 +47,10 @@ enum Task {
     Failover { kill: i32 },
     /// Waits until all members take part, and for a write through each of them.
     Formation,
+    /// Runs `count` light members with the numbers from `from`, until this process is killed.
+    Members { from: u64, count: u64 },
+    /// Creates `count` VMs with the numbers from `from`.
+    Create { image: String, from: u32, count: u32 },
     /// Sends `mib` MiB over one bare stream between two endpoints of this process. With `through`, they can reach each
     /// other only through a third endpoint. It needs no target.
     Stream {
@@ -75,6 +80,8 @@ enum Report {
     Failover { ms: f64 },
     /// Time at which the cluster was complete, in milliseconds since the Unix epoch.
     Formation { at_unix_ms: f64 },
+    /// The VMs exist.
+    Created,
     /// MiB per second, and the median time of an empty answer, in milliseconds.
     Stream { mib_per_second: f64, round_trip_ms: f64 },
 }
@@ -105,6 +112,12 @@ impl Target {
         }
     }
 
+    /// Returns the registry files and the user's folder of a Blixard cluster.
+    fn nodes(&self) -> anyhow::Result<(&[PathBuf], &std::path::Path)> {
+        let Self::Blixard { registries, state } = self else { anyhow::bail!("the task needs a Blixard cluster") };
+        Ok((registries, state))
+    }
+
     /// Opens a new connection to a member.
     async fn connect(&self, member: usize) -> anyhow::Result<Member> {
         Ok(match self {
@@ -128,6 +141,14 @@ async fn main() -> anyhow::Result<()> {
         }
         Task::Failover { kill } => tasks::failover(target()?, kill).await?,
         Task::Formation => tasks::formation(target()?).await?,
+        Task::Members { from, count } => {
+            let (registries, state) = target()?.nodes()?;
+            fleet::run_members(registries, state, from, count).await?
+        }
+        Task::Create { image, from, count } => {
+            let (registries, state) = target()?.nodes()?;
+            fleet::create_vms(&registries[0], state, &image, from, count).await?
+        }
         Task::Stream { mib, is_through } => stream::measure(mib, is_through).await?,
     };
     println!("{}", serde_json::to_string(&report)?);

@@ -18,6 +18,9 @@ use blixard_runtime::trace;
 /// Time before a vm gets the same order again. The last one failed, or the host's full disk did not record its effect.
 const ORDER_RETRY_WAIT: Duration = Duration::from_secs(5);
 
+/// Most reports in one request to the leader.
+const REPORTS_AT_ONCE: usize = 128;
+
 /// Order in progress. For a launch, `launching` holds epoch, run and restarts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunningOrder {
@@ -223,17 +226,19 @@ impl Agent {
         let Ok(lock) = self.inner.reporting.clone().try_lock_owned() else { return };
         let agent = self.clone();
         tokio::spawn(async move {
-            for change in reports {
-                if agent.agent_state().is_outdated(&change) {
-                    continue;
-                }
-                let by = Actor::Node(agent.inner.me);
-                let command = Command { request: None, at: clock::now(), by, change };
-                match agent.inner.raft.propose(&command).await {
-                    Ok(Ok(_)) => {}
-                    Ok(Err(rejection)) => tracing::debug!(%rejection, "the cluster rejected an outdated report"),
+            for batch in reports.chunks(REPORTS_AT_ONCE) {
+                let (at, by) = (clock::now(), Actor::Node(agent.inner.me));
+                let current = batch.iter().filter(|change| !agent.agent_state().is_outdated(change));
+                let commands: Vec<_> =
+                    current.map(|it| Command { request: None, at, by, change: it.clone() }).collect();
+                match agent.inner.raft.propose_all(&commands).await {
+                    Ok(outcomes) => {
+                        for rejection in outcomes.into_iter().filter_map(Result::err) {
+                            tracing::debug!(%rejection, "the cluster rejected an outdated report");
+                        }
+                    }
                     Err(error) => {
-                        tracing::debug!(%error, "failed to send a report to the cluster; retrying");
+                        tracing::debug!(%error, "failed to send reports to the cluster; retrying");
                         break;
                     }
                 }

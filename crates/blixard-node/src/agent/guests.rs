@@ -61,7 +61,7 @@ impl Agent {
             let due = schedule.iter_mut().filter(|(_, visits)| visits.next <= now);
             let visiting: Vec<_> = due.map(|(vm, visits)| self.visit(*vm, visits)).collect();
             futures::stream::iter(visiting).buffer_unordered(VISITS_MAX).collect::<()>().await;
-            tokio::time::sleep(ROUND_WAIT_MIN).await;
+            self.pause(ROUND_WAIT_MIN).await;
             match schedule.values().map(|visits| visits.next).min() {
                 Some(next) => drop(tokio::time::timeout_at(next.into(), applied.changed()).await),
                 None => applied.changed().await,

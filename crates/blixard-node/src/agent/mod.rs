@@ -212,7 +212,7 @@ impl Agent {
                 }
             };
             let due = look_again_at.map_or(TICK, |at| Duration::from_millis(at.since_ms(clock::now())).min(TICK));
-            tokio::time::sleep(ROUND_WAIT_MIN).await;
+            self.pause(ROUND_WAIT_MIN).await;
             // A closed watch belongs to a module that has stopped. The timer still runs until the node ends this task.
             tokio::select! {
                 () = applied.changed() => {}
@@ -221,6 +221,11 @@ impl Agent {
                 () = tokio::time::sleep(due) => {}
             }
         }
+    }
+
+    /// Waits between two rounds of a loop over this node's VMs.
+    async fn pause(&self, at_least: Duration) {
+        blixard_runtime::tasks::pause(at_least, self.inner.raft.read(|state| state.count_vms_on(self.inner.me))).await;
     }
 
     /// Prevents new launches, and returns when no launch is in progress. Then the driver lists every guest that runs.

@@ -149,7 +149,7 @@ impl Logs {
                 }
             }
             // The pause limits the rounds while the cluster changes without pause.
-            tokio::time::sleep(READ_WAIT_MIN).await;
+            tasks::pause(READ_WAIT_MIN, consoles.len()).await;
             match due {
                 Some(due) => drop(tokio::time::timeout_at(due.into(), applied.changed()).await),
                 None => applied.changed().await,

@@ -84,11 +84,6 @@ struct Inner {
     metrics: Arc<Metrics>,
 }
 
-/// Returns true if the scheduler has to know which nodes can run a router.
-fn has_router_rules(state: &State) -> bool {
-    state.vms.values().any(|vm| state.definition(vm).card().needs_router())
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -133,7 +128,8 @@ impl GuestNetwork {
             let has_failed = matches!(status.failure, Some(StartError::Failed(_))) || !status.ports.is_empty();
             failures = if has_failed { failures + 1 } else { 0 };
 
-            tokio::time::sleep(ROUND_WAIT_MIN).await;
+            // The router gets the name and address of each VM, which costs little for one.
+            tasks::pause(ROUND_WAIT_MIN, self.inner.raft.read(|state| state.vms.len()) / 20).await;
             tokio::select! {
                 () = applied.changed() => {}
                 () = status.ended() => {}
@@ -219,7 +215,7 @@ impl GuestNetwork {
             let mut router = lock(inner.router.as_ref()?);
             let (config, routes) = inner.raft.read(|state| state.network_of(inner.me))?;
             inner.mesh.set_routes(routes);
-            let is_tested = *inner.can_route.borrow() != Some(true) && inner.raft.read(has_router_rules);
+            let is_tested = *inner.can_route.borrow() != Some(true) && inner.raft.read(State::needs_routers);
             let status = router.update(Setup { config, ..inner.setup.clone() }, is_tested);
             if let Some(can_route) = status.can_route() {
                 inner.can_route.send_if_modified(|known| known.replace(can_route) != Some(can_route));

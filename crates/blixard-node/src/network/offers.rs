@@ -14,7 +14,7 @@ use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProto
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::{GuestNetwork, RETRY_WAIT_MAX, RETRY_WAIT_MIN, ROUND_WAIT_MIN, has_router_rules};
+use super::{GuestNetwork, RETRY_WAIT_MAX, RETRY_WAIT_MIN, ROUND_WAIT_MIN};
 
 /// Wait after a change of the host's devices. A bridge is made in several steps, and containers come and go all the time.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
@@ -119,7 +119,7 @@ impl GuestNetwork {
         let (node, raft) = (self.inner.me, &self.inner.raft);
         // A node without real guests has no router, and takes every VM.
         let is_assumed = |state: &State| {
-            state.lans.is_offered(node, &Network::Private) || self.inner.router.is_none() && has_router_rules(state)
+            state.lans.is_offered(node, &Network::Private) || self.inner.router.is_none() && state.needs_routers()
         };
         networks.extend(can_route.unwrap_or_else(|| raft.read(is_assumed)).then_some(Network::Private));
         if raft.read(|state| state.lans.offered.get(&node).map_or(networks.is_empty(), |known| *known == networks)) {

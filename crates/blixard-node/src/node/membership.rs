@@ -56,7 +56,7 @@ pub(super) async fn keep_membership(
 
         let mut applied = task.me.raft.watch();
         if tokio::time::timeout(tasks::until_next_second(), applied.changed()).await.is_ok() {
-            tokio::time::sleep(BATCH_TIME).await;
+            tasks::pause(BATCH_TIME, task.me.raft.read(|state| state.nodes.len())).await;
         }
     }
 }

@@ -153,7 +153,7 @@ pub(super) async fn keep_access(
             let tokens = state.tokens.values().filter(|token| !token.revoked && token.uses_left != Some(0));
             tokens.map(|token| (relay::pass(&token.secret_hash), token.expires_at)).collect::<Vec<_>>()
         }));
-        tokio::time::sleep(BATCH_TIME).await;
+        tasks::pause(BATCH_TIME, members.len()).await;
         tokio::select! {
             () = applied.changed() => {}
             // If `contact` is closed, its value no longer changes.
@@ -174,10 +174,10 @@ pub(super) async fn keep_document_peers(raft: Raft, documents: Documents, data: 
             let data = data.clone();
             members = tasks::blocking(move || enter::known_members(data.path())).await.unwrap_or_default();
         }
-        let secret = raft.read(|state| state.documents_secret);
+        let (secret, count) = (raft.read(|state| state.documents_secret), members.len());
         let members = members.into_iter().map(|member| member.address.endpoint).filter(|member| *member != own);
         documents.set_peers(DocumentPeers { secret, members: members.collect() });
-        tokio::time::sleep(BATCH_TIME).await;
+        tasks::pause(BATCH_TIME, count).await;
         applied.changed().await;
     }
 }

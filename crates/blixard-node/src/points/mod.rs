@@ -127,7 +127,7 @@ impl PointWorker {
                 let _ = self.propose(Change::AddJob { id, job: Job::new(job, task) }).await;
             }
 
-            tokio::time::sleep(LOOK_WAIT_MIN).await;
+            blixard_runtime::tasks::pause(LOOK_WAIT_MIN, raft.read(|state| state.count_vms_on(*me))).await;
             tokio::select! {
                 () = applied.changed() => {}
                 () = tokio::time::sleep(SCHEDULE_TICK), if has_schedules => {}

@@ -156,7 +156,8 @@ impl Replicas {
             for duty in duties {
                 running.entry(duty).or_insert_with(|| tasks::spawn_tied(self.clone().carry_out(duty)));
             }
-            tokio::time::sleep(LOOK_WAIT_MIN).await;
+            // An entry that belongs to another node costs little.
+            tasks::pause(LOOK_WAIT_MIN, self.inner.raft.read(|state| state.storage.replicas.len()) / 20).await;
             applied.changed().await;
         }
     }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_consensus::{LogStore, Real};
 use blixard_core::{AuditOperation, BlobHash, NodeId, Settings};
 use blixard_node::api::{Client, CreateToken, FaultKind, NodeState};
 use blixard_node::config::NodeConfig;
@@ -196,7 +197,14 @@ async fn the_state_survives_a_restart_of_all_nodes() {
 /// Deletes the commit index from a stopped node's log. In a crash it can be missing, because it is written after the
 /// entries.
 fn forget_commit(config: &NodeConfig) {
-    let log = redb::Database::open(config.data_dir.join("raft/log.redb")).unwrap();
+    let path = config.data_dir.join("raft/log.redb");
+    // Opening the log moves the content of its journal into the database.
+    let store = LogStore::<Real>::open(redb::Database::open(&path).unwrap(), path.clone(), Default::default());
+    let held = store.unwrap().held();
+    while held.strong_count() > 0 {
+        std::thread::yield_now();
+    }
+    let log = redb::Database::open(&path).unwrap();
     let txn = log.begin_write().unwrap();
     let marks: redb::TableDefinition<'_, &str, &[u8]> = redb::TableDefinition::new("marks");
     assert!(txn.open_table(marks).unwrap().remove("committed").unwrap().is_some());

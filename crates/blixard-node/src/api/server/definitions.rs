@@ -8,7 +8,7 @@ use super::outage::Source;
 use super::request::{Freshness, Path, Query, RequestContext};
 use super::response::Json;
 use super::state::Server;
-use super::vm_lookup::{Labels, VmFreshness, deleted, look_up, no_such};
+use super::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up, no_such};
 use blixard_api::{DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition, first_boot};
 
 pub(super) async fn list(
@@ -16,12 +16,13 @@ pub(super) async fn list(
     context: RequestContext,
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
+    Query(page): Query<Page>,
 ) -> Result<(Source, Json<Vec<DefinitionView>>), Fault> {
     let source = freshness.wait(&server).await?;
-    let mut views: Vec<DefinitionView> = server.inner.raft.read(|state| {
-        state.vms.values().filter(|vm| labels.select(state, vm)).map(|vm| view(state, vm, context)).collect()
-    });
-    views.sort_by(|a, b| a.definition.name.cmp(&b.definition.name));
+    let views = server
+        .inner
+        .raft
+        .read(|state| page.of(state, &labels).into_iter().map(|vm| view(state, vm, context)).collect());
     Ok((source, Json(views)))
 }
 

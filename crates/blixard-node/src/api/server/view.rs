@@ -22,6 +22,8 @@ use blixard_runtime::clock;
 /// Most nodes that are named one by one when none of them can run a vm. For more nodes, the refusals are counted by
 /// category.
 const NODES_NAMED_MAX: usize = 4;
+/// Most pairs of a waiting VM and a node that a list examines. Writes wait meanwhile.
+const VERDICTS_MAX: usize = 100_000;
 
 /// Raft group as the leader sees it or, when the leader cannot be queried, as this node does.
 pub(super) struct GroupStatus {
@@ -165,19 +167,24 @@ fn confinement_view(seen: blixard_hypervisor::Confinement) -> ConfinementView {
     }
 }
 
-/// Returns the selected vms, without the live state from their nodes.
-pub(super) fn vm_views(state: &State, seen: &GroupStatus, is_selected: impl Fn(&Vm) -> bool) -> Vec<VmView> {
-    let mut reasons = BTreeMap::new();
-    state.explain_waiting(&seen.reachable, |vm, verdicts| {
-        reasons.insert(vm.id, why_unplaced(&verdicts, seen));
-    });
-    let mut gaps = state.protection_gaps(&is_selected);
-    let view = |vm: &Vm| {
-        let mut view = vm_view(state, vm, Some(seen), reasons.remove(&vm.id));
+/// Returns these vms, without the live state from their nodes.
+pub(super) fn vm_views(state: &State, seen: &GroupStatus, vms: &[&Vm]) -> Vec<VmView> {
+    let is_any_waiting = vms.iter().any(|vm| vm.placement.is_none());
+    let explained = if is_any_waiting { VERDICTS_MAX / state.nodes.len().max(1) } else { 0 };
+    let explanations = state.explanations(&seen.reachable).take(explained);
+    let mut reasons: BTreeMap<_, _> =
+        explanations.map(|(vm, verdicts)| (vm.id, why_unplaced(&verdicts, seen))).collect();
+    let is_cut = reasons.len() == explained;
+
+    let ids: BTreeSet<VmId> = vms.iter().map(|vm| vm.id).collect();
+    let mut gaps = state.protection_gaps(|vm| ids.contains(&vm.id));
+    let view = |vm: &&Vm| {
+        let later = || (is_cut && vm.placement.is_none()).then(|| format!("see `blixard vm explain {}`", vm.name));
+        let mut view = vm_view(state, vm, Some(seen), reasons.remove(&vm.id).or_else(later));
         view.options.protection = gaps.remove(&vm.id).map(|gap| protection_view(gap, Some(seen)));
         view
     };
-    state.vms.values().filter(|vm| is_selected(vm)).map(view).collect()
+    vms.iter().map(view).collect()
 }
 
 fn single_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {

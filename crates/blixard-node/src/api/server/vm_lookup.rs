@@ -58,13 +58,30 @@ pub(super) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<
     })
 }
 
+/// Part of a list of VMs, which is in the order of their names.
+#[derive(Debug, Clone, schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct Page {
+    /// Only VMs whose names follow this one. For the next page, give the last name of a page.
+    after: Option<VmName>,
+    /// Most VMs in the response. One with fewer is the last page. Without a limit, the response has all VMs.
+    limit: Option<std::num::NonZeroU32>,
+}
+
+impl Page {
+    /// Returns the VMs of this page among those with the labels.
+    pub(super) fn of<'a>(&self, state: &'a blixard_core::State, labels: &Labels) -> Vec<&'a Vm> {
+        let selected = state.vms_by_name(self.after.as_ref()).filter(|vm| labels.select(state, vm));
+        selected.take(self.limit.map_or(usize::MAX, |limit| limit.get() as usize)).collect()
+    }
+}
+
 /// Filters of a list. The parameter `label` may be repeated.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "Vec<(String, String)>")]
 pub(super) struct Labels(Vec<LabelFilter>);
 
 impl Labels {
-    pub(super) fn select(&self, state: &blixard_core::State, vm: &Vm) -> bool {
+    fn select(&self, state: &blixard_core::State, vm: &Vm) -> bool {
         self.0.is_empty() || LabelFilter::all_match(&self.0, &state.definition(vm).labels)
     }
 }

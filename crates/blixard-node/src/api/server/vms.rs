@@ -14,7 +14,7 @@ use super::request::{Freshness, Path, Query, RequestContext};
 use super::response::{CHUNKS_WAITING_MAX, Json, streamed};
 use super::state::Server;
 use super::view::vm_views;
-use super::vm_lookup::{Labels, VmFreshness, deleted, find, look_up, no_such};
+use super::vm_lookup::{Labels, Page, VmFreshness, deleted, find, look_up, no_such};
 use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
 
 /// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
@@ -28,11 +28,11 @@ pub(super) async fn list(
     State(server): State<Server>,
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
+    Query(page): Query<Page>,
 ) -> Result<(Source, Json<Vec<VmView>>), Fault> {
     let source = freshness.wait(&server).await?;
     let seen = server.group_status().await;
-    let mut vms = server.inner.raft.read(|state| vm_views(state, &seen, |vm| labels.select(state, vm)));
-    vms.sort_by(|a, b| a.name.cmp(&b.name));
+    let vms = server.inner.raft.read(|state| vm_views(state, &seen, &page.of(state, &labels)));
     Ok((source, Json(vms)))
 }
 

@@ -1,0 +1,191 @@
+//! An index of the VMs, so that frequent commands and loops do not look at all of them.
+//!
+//! The fields of [`State`] are public, and a program that changes them cannot update an index. So a state has one only
+//! after [`State::build_index`], and a clone has none. Each query gives the same result with and without it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::{NodeId, Resources, State, Vm, VmDefinition, VmId, VmName};
+
+/// Set of VMs that the index lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum VmSet {
+    /// VMs on a node, or without one.
+    On(Option<NodeId>),
+    /// Those of them that can keep another VM from their node.
+    ExclusiveOn(Option<NodeId>),
+    /// VMs with `ha` or replicas.
+    Replicated,
+    /// VMs with a card in a LAN.
+    InLan,
+    /// VMs with published ports.
+    Publishing,
+    /// VMs that run only on a node with a router.
+    NeedingRouter,
+}
+
+fn node_of(vm: &Vm) -> Option<NodeId> {
+    vm.placement.map(|placement| placement.node)
+}
+
+impl VmSet {
+    /// Returns the sets to which a VM with this node may belong.
+    fn all(node: Option<NodeId>) -> [Self; 6] {
+        [Self::On(node), Self::ExclusiveOn(node), Self::Replicated, Self::InLan, Self::Publishing, Self::NeedingRouter]
+    }
+
+    fn contains(self, state: &State, vm: &Vm) -> bool {
+        let has = |property: fn(&VmDefinition) -> bool| property(&state.definition(vm));
+        match self {
+            Self::On(node) => node_of(vm) == node,
+            Self::ExclusiveOn(node) => node_of(vm) == node && has(VmDefinition::is_exclusive),
+            Self::Replicated => has(|it| it.ha || it.replicas_wanted() > 0),
+            Self::InLan => has(|it| it.lan_cards().next().is_some()),
+            Self::Publishing => has(|it| !it.card().publish.is_empty()),
+            Self::NeedingRouter => has(|it| it.card().needs_router()),
+        }
+    }
+}
+
+impl VmDefinition {
+    /// Returns true if its group or its ports can keep another VM from its node.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.placement.anti_affinity.is_some() || self.ports().next().is_some()
+    }
+}
+
+/// Index of a state, if it has one. It is no part of the state's value.
+#[derive(Default)]
+pub struct VmIndex(Option<Tables>);
+
+#[derive(Default, PartialEq)]
+struct Tables {
+    /// Values with which each VM was entered.
+    entered: BTreeMap<VmId, (VmName, Option<NodeId>, Resources)>,
+    by_name: BTreeMap<VmName, VmId>,
+    /// Sets that are not empty.
+    sets: BTreeMap<VmSet, BTreeSet<VmId>>,
+    /// Sums for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.
+    reserved: BTreeMap<Option<NodeId>, Resources>,
+}
+
+impl Clone for VmIndex {
+    fn clone(&self) -> Self {
+        Self(None)
+    }
+}
+
+impl PartialEq for VmIndex {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for VmIndex {}
+
+impl fmt::Debug for VmIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("VmIndex")
+    }
+}
+
+impl Tables {
+    fn of(state: &State) -> Self {
+        let mut tables = Self::default();
+        state.vms.values().for_each(|vm| tables.add(state, vm));
+        tables
+    }
+
+    fn add(&mut self, state: &State, vm: &Vm) {
+        let node = node_of(vm);
+        self.entered.insert(vm.id, (vm.name.clone(), node, vm.reserved()));
+        self.by_name.insert(vm.name.clone(), vm.id);
+        for set in VmSet::all(node).into_iter().filter(|set| set.contains(state, vm)) {
+            self.sets.entry(set).or_default().insert(vm.id);
+        }
+        let sum = self.reserved.entry(node).or_default();
+        *sum = sum.plus(vm.reserved());
+    }
+
+    fn remove(&mut self, id: VmId) {
+        let Some((name, node, reserved)) = self.entered.remove(&id) else { return };
+        self.by_name.remove(&name);
+        for set in VmSet::all(node) {
+            if self.sets.get_mut(&set).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+                self.sets.remove(&set);
+            }
+        }
+        self.reserved.entry(node).and_modify(|sum| *sum = sum.minus(reserved));
+        if !self.sets.contains_key(&VmSet::On(node)) {
+            self.reserved.remove(&node);
+        }
+    }
+}
+
+impl State {
+    /// Builds an index that makes queries fast. From then on, only [`State::apply`] may change this state.
+    pub fn build_index(&mut self) {
+        self.index = VmIndex(Some(Tables::of(self)));
+    }
+
+    /// Updates the index after a VM was added or removed, or has got another node, size or definition.
+    pub(crate) fn reindex(&mut self, id: VmId) {
+        let Some(mut tables) = self.index.0.take() else { return };
+        tables.remove(id);
+        self.vms.get(&id).into_iter().for_each(|vm| tables.add(self, vm));
+        self.index.0 = Some(tables);
+    }
+
+    pub(crate) fn check_index(&self) -> Result<(), String> {
+        let is_current = self.index.0.as_ref().is_none_or(|tables| *tables == Tables::of(self));
+        if is_current { Ok(()) } else { Err("the index of the VMs is out of date".into()) }
+    }
+
+    /// Returns the VMs of a set, in the order of their ids.
+    pub(crate) fn vms_in(&self, set: VmSet) -> impl Iterator<Item = &Vm> {
+        let listed = self.index.0.as_ref().and_then(|tables| tables.sets.get(&set)).into_iter().flatten();
+        let searched = self.index.0.is_none().then(|| self.vms.values()).into_iter().flatten();
+        listed.filter_map(|id| self.vms.get(id)).chain(searched.filter(move |vm| set.contains(self, vm)))
+    }
+
+    /// Returns the number of VMs on a node.
+    pub fn count_vms_on(&self, node: NodeId) -> usize {
+        match &self.index.0 {
+            Some(tables) => tables.sets.get(&VmSet::On(Some(node))).map_or(0, BTreeSet::len),
+            None => self.vms_on(node).count(),
+        }
+    }
+
+    /// Returns the sum of what the VMs on a node reserve.
+    pub(crate) fn reserved_on(&self, node: NodeId) -> Resources {
+        match &self.index.0 {
+            Some(tables) => tables.reserved.get(&Some(node)).copied().unwrap_or_default(),
+            None => self.vms_on(node).map(Vm::reserved).fold(Resources::default(), Resources::plus),
+        }
+    }
+
+    /// Returns the vm with this name.
+    pub fn vm_named(&self, name: &VmName) -> Option<&Vm> {
+        match &self.index.0 {
+            Some(tables) => self.vms.get(tables.by_name.get(name)?),
+            None => self.vms.values().find(|vm| vm.name == *name),
+        }
+    }
+
+    /// Returns the VMs whose names follow `after`, in the order of their names.
+    pub fn vms_by_name(&self, after: Option<&VmName>) -> impl Iterator<Item = &Vm> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let names = (after.cloned().map_or(Unbounded, Excluded), Unbounded);
+        let listed = self.index.0.as_ref().map(|tables| tables.by_name.range(names)).into_iter().flatten();
+        let searched = self.index.0.is_none().then(|| self.vms.values()).into_iter().flatten();
+        let mut searched: Vec<&Vm> = searched.filter(|vm| Some(&vm.name) > after).collect();
+        searched.sort_by_key(|vm| &vm.name);
+        listed.filter_map(|(_, id)| self.vms.get(id)).chain(searched)
+    }
+
+    /// Returns true if a VM runs only on a node with a router.
+    pub fn needs_routers(&self) -> bool {
+        self.vms_in(VmSet::NeedingRouter).next().is_some()
+    }
+}
