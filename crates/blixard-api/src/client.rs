@@ -306,7 +306,7 @@ impl Client {
         S: Stream<Item = std::io::Result<Bytes>> + Send + 'static,
     {
         // The content can be sent only once, so this request first waits until the node is not busy.
-        self.cluster(true).await?;
+        self.cluster_without_digest(true).await?;
         let request = Request::post("/v1/blobs")
             .header(http::header::HOST, "blixard")
             .body(Body::from_stream(content))

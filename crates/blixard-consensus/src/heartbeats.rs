@@ -17,7 +17,7 @@ use super::environment::{Environment, Group, LogId, Vote};
 const REPEAT_EVERY: Duration = Duration::from_millis(500);
 
 /// Number of members above which a cluster is large.
-const LARGE_MEMBERS: usize = 64;
+pub(super) const LARGE_MEMBERS: usize = 64;
 /// Pause between two sends of entries in a large cluster, for each of its members. This allows 2,500 sends a second.
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(400);
 

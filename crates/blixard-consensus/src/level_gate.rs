@@ -45,7 +45,7 @@ impl<E: Environment> LevelGate<E> {
             Change::AdmitNode { .. } | Change::UpdateNode(_) => _shared = self.versions.read().await,
             Change::RaiseLevel { .. } => {
                 _exclusive = self.versions.write().await;
-                if raft.get_read_log_id(ReadPolicy::ReadIndex).await.is_err() {
+                if Box::pin(raft.get_read_log_id(ReadPolicy::ReadIndex)).await.is_err() {
                     return Err(Rejection::NotAllowed("only the leader raises the feature level".into()));
                 }
                 let last = raft.metrics().borrow_watched().last_log_index;

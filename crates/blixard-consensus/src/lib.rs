@@ -338,13 +338,16 @@ impl<E: Environment> Raft<E> {
     /// # Errors
     /// When no leader answers in time.
     pub async fn barrier(&self) -> Result<(), ConsensusError> {
-        let answer = self.with_leader(&Request::ReadIndex, || self.reads.read_index(&self.raft)).await;
+        let answer = Box::pin(self.with_leader(&Request::ReadIndex, || self.reads.read_index(&self.raft))).await;
         let index = answer.map_err(ConsensusError::of_read)?;
         self.caught_up(index).await.map_err(|reason| ConsensusError::NoLeader { reason })
     }
 
     /// Waits until this node has applied the log entry at `index`. Returns the reason when that takes too long.
     async fn caught_up(&self, index: u64) -> Result<(), String> {
+        if self.read_with_index(|_, applied| applied >= index) {
+            return Ok(());
+        }
         let mut runs = self.runs.clone();
         let applied = async {
             tokio::select! {
@@ -393,19 +396,20 @@ impl<E: Environment> Raft<E> {
                 }
             };
             if let Some(leader) = leader {
+                // Each future that wraps another one holds it twice, so the large ones are on the heap.
                 let attempt = async {
                     if leader == self.node.0 {
-                        return Ok(here().await);
+                        return Ok(Box::pin(here()).await);
                     }
                     let Some(peer) = self.endpoint_of(leader) else {
                         return Err((false, format!("node {leader} leads, but this node does not know its key")));
                     };
-                    network::ask::<E, Forwarded<T>>(&*self.link, peer, request, deadline).await.map_err(|error| {
-                        match error {
+                    Box::pin(network::ask::<E, Forwarded<T>>(&*self.link, peer, request, deadline)).await.map_err(
+                        |error| match error {
                             AskError::NotSent(error) => (false, format!("node {leader} leads: {error}")),
                             AskError::Lost(error) => (true, format!("node {leader} leads: {error}")),
-                        }
-                    })
+                        },
+                    )
                 };
                 // A dead leader does not answer, and its connection takes seconds to time out. Give up on it as soon
                 // as another leader is elected.
@@ -413,7 +417,7 @@ impl<E: Environment> Raft<E> {
                     tokio::select! {
                         biased;
                         answer = attempt => answer,
-                        () = self.leader_replaced(leader) => Err((true, format!("node {leader} was replaced as leader"))),
+                        () = Box::pin(self.leader_replaced(leader)) => Err((true, format!("node {leader} was replaced as leader"))),
                     }
                 };
                 match E::timeout_at(deadline, attempt).await {
@@ -488,6 +492,18 @@ impl<E: Environment> Raft<E> {
     /// Runs a closure on the state and the index of the last entry applied to it.
     pub fn read_with_index<T>(&self, look: impl FnOnce(&State, u64) -> T) -> T {
         self.machine.read_with_index(look)
+    }
+
+    /// Runs a closure on the state and its index, on another thread. It may take long: commands wait for it, but
+    /// heartbeats and other reads do not.
+    ///
+    /// # Errors
+    /// When the closure panics, or the process is ending.
+    pub async fn read_slowly<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&State, u64) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        self.machine.read_slowly(look).await
     }
 
     /// Watches the last applied entry. When it changes, the state may have changed.

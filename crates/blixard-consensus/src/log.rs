@@ -134,7 +134,7 @@ pub(super) fn extend(db: Database, path: PathBuf, rewrite: &Rewrite) -> io::Resu
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data always encodes into memory")
+    postcard::to_extend(value, Vec::with_capacity(256)).expect("plain data always encodes into memory")
 }
 
 impl<E: Environment> LogStore<E> {

@@ -52,9 +52,9 @@ impl Progress {
 pub struct Machine<E> {
     state: Arc<RwLock<State>>,
     progress: Arc<RwLock<Progress>>,
-    /// Held while a blocking thread encodes the state. Changes of the state wait for this lock first, because a wait
+    /// Held while a blocking thread reads the state. Changes of the state wait for this lock first, because a wait
     /// for `state` would block all tasks.
-    encoding: Arc<tokio::sync::Mutex<()>>,
+    slow_read: Arc<tokio::sync::Mutex<()>>,
     applied: Applied,
     /// In memory only: no decision depends on it.
     traces: Arc<Mutex<BTreeMap<VmId, TraceContext>>>,
@@ -81,7 +81,7 @@ impl<E: Environment> Machine<E> {
         Ok(Self {
             state: Arc::new(RwLock::new(state)),
             progress: Arc::new(RwLock::new(progress)),
-            encoding: Arc::default(),
+            slow_read: Arc::default(),
             applied,
             traces: Arc::default(),
             db: Arc::new(db),
@@ -102,6 +102,16 @@ impl<E: Environment> Machine<E> {
         let state = self.state.read().expect("a panic while applying stops the node");
         let applied = self.progress.read().expect("no holder of this lock panics").applied;
         look(&state, applied.map_or(0, |id| id.index))
+    }
+
+    /// Runs a closure on the state and its index, on a blocking thread.
+    pub(super) async fn read_slowly<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&State, u64) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        // The thread holds the lock, because it goes on if the caller stops waiting.
+        let (reading, machine) = (self.slow_read.clone().lock_owned().await, self.clone());
+        E::blocking(move || (machine.read_with_index(look), reading).0).await
     }
 
     /// Last applied entry.
@@ -202,7 +212,7 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
         };
         let start = E::now();
         let (meta, state) = {
-            let _encoding = self.encoding.lock().await;
+            let _reading = self.slow_read.lock().await;
             E::blocking(encode).await?
         };
         let ms_since = |start| E::now().saturating_duration_since(start).as_millis() as u64;
@@ -232,7 +242,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     where
         S: Stream<Item = io::Result<EntryResponder<Group<E>>>> + Unpin + OptionalSend,
     {
-        let _no_encoding = self.encoding.lock().await;
+        let _no_slow_read = self.slow_read.lock().await;
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             let mut answer = ApplyResponse(None);
@@ -293,7 +303,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             fresh.map_err(|error| io::Error::other(format!("failed to decode the leader's snapshot: {error}")))?;
         self.store(meta, snapshot).await?;
         let old = {
-            let _no_encoding = self.encoding.lock().await;
+            let _no_slow_read = self.slow_read.lock().await;
             let mut state = self.state.write().expect("a panic while applying stops the node");
             let mut progress = self.progress.write().expect("no holder of this lock panics");
             *progress = Progress::of(meta);

@@ -127,7 +127,10 @@ pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>
             let membership = metrics.membership_config.membership();
             let endpoint = |node: &openraft::BasicNode| node.addr.parse::<EndpointId>().ok();
             let voters = membership.voter_ids().filter_map(|id| endpoint(membership.get_node(&id)?));
-            (voters.collect::<Vec<_>>(), membership.nodes().filter_map(|(_, node)| endpoint(node)).collect::<Vec<_>>())
+            (
+                voters.collect::<Vec<_>>(),
+                membership.nodes().filter_map(|(_, node)| endpoint(node)).collect::<std::collections::BTreeSet<_>>(),
+            )
         };
         measurements.truncate(MEASUREMENTS - 1);
         measurements.push_front(link.round_trips());

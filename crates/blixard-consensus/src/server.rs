@@ -230,12 +230,15 @@ pub(super) async fn propose_locally<E: Environment>(
     // A leader that exports no spans still passes on the trace context of the command.
     let write = async { raft.client_write(Logged(command, TraceContext::current().or(trace))).await };
     // Without a majority, openraft would wait for ever, and requests of other nodes would pile up here.
-    let written = match E::timeout(super::ANSWER_TIMEOUT, gate.pass(raft, &change, write.instrument(span))).await {
-        Ok(Ok(written)) => written,
-        // There is no entry for the caller to wait for.
-        Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
-        Err(_) => return no_majority(),
-    };
+    let written =
+        match E::timeout(super::ANSWER_TIMEOUT, Box::pin(gate.pass(raft, &change, Box::pin(write.instrument(span)))))
+            .await
+        {
+            Ok(Ok(written)) => written,
+            // There is no entry for the caller to wait for.
+            Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
+            Err(_) => return no_majority(),
+        };
     match written {
         Ok(written) => match written.data.0 {
             Some(outcome) => Forwarded::Done((written.log_id.index(), outcome)),

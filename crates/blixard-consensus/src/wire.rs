@@ -23,6 +23,8 @@ pub(super) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Free space in a read buffer, and so the most that is read ahead.
 const READ_AHEAD_BYTES: usize = 64 << 10;
+/// The same before a frame has begun. Most frames are small, and the leader has streams to all members.
+const FIRST_READ_BYTES: usize = 1 << 10;
 
 /// First byte of a stream of append requests. The first byte says what the stream carries.
 pub(super) const KIND_APPEND: u8 = 1;
@@ -80,16 +82,14 @@ pub(super) enum Forwarded<T> {
 
 /// Appends a frame to a buffer.
 pub(super) fn put_frame<T: Serialize>(buffer: &mut BytesMut, value: &T) -> io::Result<()> {
-    let start = buffer.len();
-    buffer.put_u32_le(0);
-    postcard::to_io(value, buffer.writer()).map_err(io::Error::other)?;
-    let len = buffer.len() - start - 4;
+    let encoded = postcard::to_extend(value, Vec::with_capacity(256)).map_err(io::Error::other)?;
+    let len = encoded.len();
     if len > FRAME_BYTES_MAX {
-        buffer.truncate(start);
         return Err(io::Error::other(format!("a frame of {len} bytes is over the limit of {FRAME_BYTES_MAX}")));
     }
-    let len = u32::try_from(len).expect("the limit is below 4 GiB");
-    buffer[start..start + 4].copy_from_slice(&len.to_le_bytes());
+    buffer.reserve(4 + len);
+    buffer.put_u32_le(u32::try_from(len).expect("the limit is below 4 GiB"));
+    buffer.put_slice(&encoded);
     Ok(())
 }
 
@@ -112,7 +112,7 @@ pub(super) async fn read_frame<E: Environment>(
             }
         }
         // The buffer grows with the received data, not with the length that a peer claims.
-        buffer.reserve(READ_AHEAD_BYTES);
+        buffer.reserve(if buffer.is_empty() { FIRST_READ_BYTES } else { READ_AHEAD_BYTES });
         let len = if buffer.is_empty() {
             reader.read_buf(buffer).await?
         } else {

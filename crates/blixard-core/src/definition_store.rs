@@ -68,10 +68,15 @@ impl State {
         self.reindex(id);
     }
 
-    /// Returns what a snapshot has to store in addition to the released forms.
-    pub(crate) fn definition_additions(&self) -> BTreeMap<VmId, Fields> {
-        let with_additions = self.definitions.0.iter().filter(|(_, stored)| !stored.additions.is_empty());
-        with_additions.map(|(id, stored)| (*id, stored.additions.clone())).collect()
+    /// Returns what a snapshot has to store in addition to the released forms: a JSON object by the ids of the VMs.
+    pub(crate) fn definition_additions(&self) -> Option<Vec<u8>> {
+        use std::io::Write;
+        let mut json = Vec::new();
+        for (id, stored) in self.definitions.0.iter().filter(|(_, stored)| !stored.additions.is_empty()) {
+            let before = if json.is_empty() { '{' } else { ',' };
+            write!(json, "{before}\"{id}\":{}", stored.additions).expect("a vector takes all bytes");
+        }
+        (!json.is_empty()).then(|| [json.as_slice(), b"}"].concat())
     }
 
     /// Builds the definitions of the VMs that have additions in a snapshot.
@@ -86,7 +91,7 @@ impl State {
             merged.retain(|_, value| !value.is_null());
 
             let definition = serde_json::from_value(Value::Object(merged)).map_err(|error| error.to_string())?;
-            self.definitions.0.insert(id, Stored { definition, additions });
+            self.definitions.0.insert(id, Stored { definition, additions: to_text(additions) });
         }
         Ok(())
     }
@@ -94,7 +99,7 @@ impl State {
     /// Builds the definitions of all other VMs of a snapshot.
     pub(crate) fn restore_definitions(&mut self) {
         let missing = self.vms.values().filter(|vm| !self.definitions.0.contains_key(&vm.id));
-        let stored = |vm: &Vm| (vm.id, Stored { definition: self.released_definition(vm), additions: Fields::new() });
+        let stored = |vm: &Vm| (vm.id, Stored { definition: self.released_definition(vm), additions: Box::default() });
         let restored: Vec<_> = missing.map(stored).collect();
         self.definitions.0.extend(restored);
     }
@@ -126,13 +131,17 @@ impl State {
 }
 
 /// Returns the fields that turn `released` into `whole`.
-fn additions(released: &VmDefinition, whole: &VmDefinition) -> Fields {
+fn additions(released: &VmDefinition, whole: &VmDefinition) -> Box<str> {
     if released == whole {
-        return Fields::new();
+        return Box::default();
     }
     let (released, whole) = (fields(released), fields(whole));
     let differing = released.keys().chain(whole.keys()).filter(|name| released.get(*name) != whole.get(*name));
-    differing.map(|name| (name.clone(), whole.get(name).cloned().unwrap_or_default())).collect()
+    to_text(differing.map(|name| (name.clone(), whole.get(name).cloned().unwrap_or_default())).collect())
+}
+
+fn to_text(additions: Fields) -> Box<str> {
+    if additions.is_empty() { Box::default() } else { Value::Object(additions).to_string().into() }
 }
 
 fn fields(definition: &VmDefinition) -> Fields {

@@ -60,7 +60,7 @@ const SECTIONS: &[Section] = &[
     },
     Section {
         name: "definitions",
-        encode: |state| unless_default(&state.definition_additions()),
+        encode: State::definition_additions,
         decode: |state, json| state.restore_additions(from_json(json)?).map_err(DecodeError::Unknown),
     },
     Section {

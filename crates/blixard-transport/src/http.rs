@@ -130,6 +130,8 @@ async fn send_on<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let (send, recv) = connection.open_bi().await.context("open stream")?;
         let (mut sender, driver) = hyper::client::conn::http1::Builder::new()
             .max_buf_size(HEAD_BYTES_MAX)
+            // Otherwise hyper copies each piece of an upload into a buffer of its own.
+            .writev(true)
             .handshake(TokioIo::new(join(recv, send)))
             .await
             .context("start HTTP on the stream")?;

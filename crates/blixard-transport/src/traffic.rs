@@ -53,37 +53,66 @@ pub struct PeerTraffic {
 /// Open connections that were accepted. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ConnectionMonitor {
-    open: Arc<Mutex<Vec<(Protocol, WeakConnectionHandle)>>>,
-    /// Time of the last opened connection with each peer, for a few seconds.
-    opened: Arc<Mutex<HashMap<EndpointId, Instant>>>,
+    peers: Arc<Mutex<Peers>>,
     refused: Arc<AtomicU64>,
     history: Arc<Mutex<PathHistory>>,
 }
 
+#[derive(Debug, Default)]
+struct Peers {
+    /// Time of the last opened connection with each peer, and its connections. Some of them may have ended.
+    by_key: HashMap<EndpointId, (Instant, Vec<(Protocol, WeakConnectionHandle)>)>,
+    /// Number of peers after those without a connection were last dropped.
+    kept: usize,
+}
+
+fn if_open(handle: &WeakConnectionHandle) -> Option<Connection> {
+    handle.upgrade().filter(|connection| connection.close_reason().is_none())
+}
+
 impl ConnectionMonitor {
-    /// Records a connection after its handshake, and drops those that have ended.
+    fn peers(&self) -> std::sync::MutexGuard<'_, Peers> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a connection after its handshake. Drops the peers without one whenever their number has doubled.
     pub(super) fn opened(&self, connection: &Connection) {
         let Some(protocol) = Protocol::of_alpn(connection.alpn()) else { return };
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|(_, handle)| is_open(handle));
+        let (mut peers, now) = (self.peers(), Instant::now());
+        let Peers { by_key, kept } = &mut *peers;
+        let (last, open) = by_key.entry(EndpointId(*connection.remote_id().as_bytes())).or_insert((now, Vec::new()));
+        *last = now;
+        open.retain(|(_, handle)| if_open(handle).is_some());
         open.push((protocol, connection.weak_handle()));
-        let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        opened.retain(|_, last| last.elapsed() < OPENED_KEPT);
-        opened.insert(EndpointId(*connection.remote_id().as_bytes()), Instant::now());
+
+        if by_key.len() > *kept * 2 {
+            by_key.retain(|_, (last, open)| {
+                last.elapsed() < OPENED_KEPT || open.iter().any(|it| if_open(&it.1).is_some())
+            });
+            *kept = by_key.len();
+        }
     }
 
     /// Returns true when a connection with a peer is open, or was opened since `begin`. `begin` must be at most
     /// [`OPENED_KEPT`] ago.
     pub(super) fn answered(&self, peer: EndpointId, begin: Instant) -> bool {
-        let opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied();
+        let opened = self.peers().by_key.get(&peer).map(|(last, _)| *last);
         opened.is_some_and(|last| last >= begin) || !self.with(peer).is_empty()
     }
 
     /// Open connections with a peer.
     pub(super) fn with(&self, peer: EndpointId) -> Vec<Connection> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = open.iter().filter_map(|(_, handle)| handle.upgrade());
-        open.filter(|open| open.remote_id().as_bytes() == &peer.0 && open.close_reason().is_none()).collect()
+        self.peers().by_key.get(&peer).iter().flat_map(|(_, open)| open).filter_map(|it| if_open(&it.1)).collect()
+    }
+
+    /// All open connections.
+    fn all(&self) -> Vec<(Protocol, Connection)> {
+        let mut all = Vec::new();
+        // The handle of an ended connection still holds memory.
+        for (_, open) in self.peers().by_key.values_mut() {
+            open.retain(|(protocol, handle)| if_open(handle).map(|it| all.push((*protocol, it))).is_some());
+        }
+        all
     }
 
     /// Closes the connections with a peer if none of them has the path that iroh (1.4.1) has selected for it. iroh sends
@@ -101,19 +130,11 @@ impl ConnectionMonitor {
     }
 }
 
-fn is_open(handle: &WeakConnectionHandle) -> bool {
-    handle.upgrade().is_some_and(|connection| connection.close_reason().is_none())
-}
-
 impl Transport {
     /// Returns the shortest round trip to each connected peer.
     pub fn round_trips(&self) -> BTreeMap<EndpointId, Duration> {
-        let open: Vec<Connection> = {
-            let open = self.inner.monitor.open.lock().unwrap_or_else(PoisonError::into_inner);
-            open.iter().filter_map(|(_, handle)| handle.upgrade()).collect()
-        };
         let mut shortest = BTreeMap::new();
-        for connection in open.iter().filter(|connection| connection.close_reason().is_none()) {
+        for (_, connection) in self.inner.monitor.all() {
             let Some(time) = connection.paths().iter().find(|path| path.is_selected()).map(|path| path.rtt()) else {
                 continue;
             };
@@ -141,11 +162,7 @@ impl Transport {
             refused: monitor.refused.load(Ordering::Relaxed),
             ..Traffic::default()
         };
-        let open: Vec<(Protocol, Connection)> = {
-            let open = monitor.open.lock().unwrap_or_else(PoisonError::into_inner);
-            let open = open.iter().filter_map(|(protocol, handle)| Some((*protocol, handle.upgrade()?)));
-            open.filter(|(_, connection)| connection.close_reason().is_none()).collect()
-        };
+        let open = monitor.all();
         let members = self.inner.access.members();
         let nothing = PeerTraffic {
             path: PathKind::None,

@@ -146,7 +146,7 @@ export function start(onChange) {
   draw = onChange;
   let version = "";
   async function loadCluster() {
-    const cluster = await request("GET /v1/cluster", { stale: true });
+    const cluster = await request("GET /v1/cluster", { stale: true, digest: false });
     // The list of VMs depends on the log, and on the nodes that answer. Without a leader, guests also start and end
     // without a change of the log.
     const before = version;

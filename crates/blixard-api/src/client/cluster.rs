@@ -16,6 +16,14 @@ impl Client {
         self.get(&format!("/v1/cluster?stale={stale}")).await
     }
 
+    /// Returns the cluster like [`Self::cluster`], but `state_digest` may be zeros. With many VMs that is much faster.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn cluster_without_digest(&self, stale: bool) -> Result<ClusterView, ClientError> {
+        self.get(&format!("/v1/cluster?stale={stale}&digest=false")).await
+    }
+
     /// Changes the settings of the cluster.
     ///
     /// # Errors

@@ -68,7 +68,7 @@ impl Client {
     /// Learns the current addresses of the members. Returns the nodes that this client knows, and then the others.
     async fn learn_members(&self) -> Result<Vec<PeerAddress>, ClientError> {
         let mut peers = self.peers.clone();
-        for node in self.cluster(true).await?.nodes {
+        for node in self.cluster_without_digest(true).await?.nodes {
             let mut peer =
                 PeerAddress { endpoint: node.endpoint_id, addresses: node.addresses, relay_url: node.relay_url };
             let known = peers.iter().find(|known| known.endpoint == peer.endpoint).cloned();
@@ -147,7 +147,7 @@ impl Client {
             waiting.swap(0, at);
         }
         let mut calls = FuturesUnordered::new();
-        let mut last = unreachable(anyhow!("the client knows no node"));
+        let mut last = None;
         loop {
             if let Some(peer) = waiting.pop_front() {
                 calls.push(async move { (peer, self.transport.connect(peer, Protocol::Api).await) });
@@ -164,12 +164,12 @@ impl Client {
                     return Ok(connection);
                 }
                 Some((_, Err(ConnectError::Refused { reason, .. }))) => {
-                    last = ClientError::Refused(reason, self.transport.id());
+                    last = Some(ClientError::Refused(reason, self.transport.id()));
                 }
                 // A refusal says more than a node that is down.
-                Some((_, Err(_))) if matches!(last, ClientError::Refused(..)) => {}
-                Some((_, Err(error))) => last = unreachable(error),
-                None => return Err(last),
+                Some((_, Err(_))) if matches!(last, Some(ClientError::Refused(..))) => {}
+                Some((_, Err(error))) => last = Some(unreachable(error)),
+                None => return Err(last.unwrap_or_else(|| unreachable(anyhow!("the client knows no node")))),
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::views::{DefinedView, DefinitionView, DeleteDefinition, LabelFilter, P
 const UNKNOWN_PATH: [&str; 2] = ["there is no such request in this API", "the API has no such path"];
 
 /// Number of VMs in one page of a list.
-const PAGE_VMS: usize = 2000;
+const PAGE_VMS: usize = 5000;
 
 impl Client {
     /// Lists the definitions of the VMs whose labels meet all filters, by name.

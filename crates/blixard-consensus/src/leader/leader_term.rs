@@ -6,6 +6,10 @@ use std::time::{Duration, Instant};
 use blixard_core::{HEALTHY_WITHIN_MS, NodeId, STEADY_AFTER_MS};
 
 use crate::GroupView;
+use crate::heartbeats::LARGE_MEMBERS;
+
+/// Time between two additions of learners to a large group, for each learner that it has.
+const ADD_PAUSE_PER_LEARNER: Duration = Duration::from_millis(10);
 
 /// One leader term of this node.
 #[derive(Debug)]
@@ -16,13 +20,22 @@ pub(super) struct LeaderTerm {
     others: BTreeMap<NodeId, Instant>,
     /// Nodes that answer, with the time since when they have done so without interruption.
     answering: BTreeMap<NodeId, Instant>,
+    /// Time at which this leader last added learners.
+    added_learners: Option<Instant>,
     /// Facts of the last round, if they led to no decision about VMs.
     pub(super) settled: Option<super::VmFacts>,
 }
 
 impl LeaderTerm {
     pub(super) fn new(term: u64, now: Instant) -> Self {
-        Self { term, since: now, others: BTreeMap::new(), answering: BTreeMap::new(), settled: None }
+        Self {
+            term,
+            since: now,
+            others: BTreeMap::new(),
+            answering: BTreeMap::new(),
+            added_learners: None,
+            settled: None,
+        }
     }
 
     /// Returns the duration of the leadership in milliseconds.
@@ -50,6 +63,16 @@ impl LeaderTerm {
         for node in view.silent_ms.keys().filter(|node| answers(node)) {
             self.answering.entry(*node).or_insert(now);
         }
+    }
+
+    /// Returns true if learners may be added now, and records that. Each addition sends the list of all members to each
+    /// of them, so a large group adds many at once.
+    pub(super) fn may_add_learners(&mut self, view: &GroupView, now: Instant) -> bool {
+        let (count, last) = (view.learners.len(), self.added_learners);
+        let is_early = last.is_some_and(|last| now < last + ADD_PAUSE_PER_LEARNER * count as u32);
+        let may_add = count <= LARGE_MEMBERS || !is_early;
+        self.added_learners = if may_add { Some(now) } else { last };
+        may_add
     }
 
     /// Returns the nodes that have answered for [`STEADY_AFTER_MS`].
@@ -84,6 +107,16 @@ mod tests {
         leader_term.record(&both, at(STEADY_AFTER_MS + 1));
         assert_eq!(leader_term.steady(at(STEADY_AFTER_MS * 2)), BTreeSet::from([NodeId(1)]));
         assert_eq!(leader_term.steady(at(STEADY_AFTER_MS * 2 + 1)), BTreeSet::from([NodeId(1), NodeId(3)]));
+    }
+
+    #[test]
+    fn only_a_large_group_pauses_between_additions_of_learners() {
+        let (begin, (mut view, _)) = (Instant::now(), view([None, None]));
+        let mut leader_term = LeaderTerm::new(2, begin);
+        let mut may_add = |view: &GroupView, ms| leader_term.may_add_learners(view, begin + Duration::from_millis(ms));
+        assert!(may_add(&view, 0) && may_add(&view, 1));
+        view.learners = (4..104).map(NodeId).collect();
+        assert_eq!([1000, 1001, 1002].map(|ms| may_add(&view, ms)), [false, true, false]);
     }
 
     #[test]

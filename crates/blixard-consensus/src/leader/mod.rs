@@ -22,6 +22,7 @@ use blixard_runtime::trace;
 use futures::future::{TryJoinAll, try_join_all};
 use tracing::{Instrument, info_span};
 
+use crate::heartbeats::LARGE_MEMBERS;
 use crate::{Environment, GroupView, Raft};
 pub use handover::prefer_nearest_leader;
 use leader_term::LeaderTerm;
@@ -87,7 +88,8 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
             continue;
         }
         E::sleep(GATHER).await;
-        let awaits_learners = view.is_leader() && !view.learners.is_empty();
+        // In a large cluster, the answer of some learner changes the group all the time.
+        let awaits_learners = view.is_leader() && (1..=LARGE_MEMBERS).contains(&view.learners.len());
         let change_or_caught_up = async {
             tokio::select! {
                 // Polls in this order, because a random order would make simulations with the same seed differ.
@@ -177,6 +179,9 @@ async fn run_round<E: Environment>(
     write_all(notes.into_iter().map(|note| propose(raft, view.node, Change::Note(note)))).await?;
     if raft.view().term != view.term {
         // The term ended while the decisions were written. Another leader may have changed the voters since.
+        return Ok(());
+    }
+    if matches!(step, Some(MembershipStep::AddLearners(_))) && !leader_term.may_add_learners(view, now) {
         return Ok(());
     }
     if let Some(step) = step {

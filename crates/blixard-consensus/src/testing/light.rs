@@ -44,7 +44,7 @@ impl LightMembers {
     }
 
     /// Starts a member. Its transport must know the voters, and the caller has it admitted.
-    pub fn start(self: &Arc<Self>, node: NodeId, transport: &Transport) {
+    pub fn start(self: &Arc<Self>, node: NodeId, transport: &Transport, documents: blixard_transport::Handler) {
         let (send, placed) = mpsc::unbounded_channel();
         self.placed.lock().unwrap().insert(node, send);
         let members = self.clone();
@@ -56,7 +56,7 @@ impl LightMembers {
                 }
             }
         });
-        transport.serve(vec![(Protocol::Raft, serve)]);
+        transport.serve(vec![(Protocol::Raft, serve), (Protocol::Documents, documents)]);
         tokio::spawn(self.clone().report(node, transport.clone(), placed));
     }
 

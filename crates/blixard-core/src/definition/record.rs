@@ -19,8 +19,8 @@ pub struct Definitions(pub(crate) BTreeMap<VmId, Stored>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) definition: VmDefinition,
-    /// Fields in which the definition differs from the released forms.
-    pub(crate) additions: Fields,
+    /// Fields in which the definition differs from the released forms, as a JSON object. Empty without any.
+    pub(crate) additions: Box<str>,
 }
 
 /// A VM with its definition, ready to be stored.

@@ -9,8 +9,10 @@ use blixard_api::user::UserState;
 use blixard_api::{Client, CreateToken, PutDefinition};
 use blixard_consensus::testing::{self, LightMembers};
 use blixard_core::{Mebibytes, Network, Node, NodeId, Resources, VmDefinition};
-use blixard_node::transport::{Protocol, Registry, SecretKey, Ticket, Transport, TransportConfig};
+use blixard_node::transport::{Protocol, Registry, SecretKey, Ticket, Transport, TransportConfig, handler};
 use futures::{StreamExt, TryStreamExt, stream};
+use iroh_docs::actor::SyncHandle;
+use iroh_docs::net::{AbortReason, AcceptOutcome, handle_connection};
 
 /// Number of members that ask to join at the same time.
 const JOINING: usize = 16;
@@ -40,13 +42,23 @@ pub(crate) async fn run_members(
         registries.iter().map(|path| Ok(Registry::read(path)?.address())).collect::<anyhow::Result<Vec<_>>>()?;
     let members = LightMembers::new((1..).map(NodeId).zip(voters.iter().map(|voter| voter.endpoint)).collect());
 
+    // A member that refused the protocol would be asked again and again.
+    let store = SyncHandle::spawn(iroh_docs::store::Store::memory(), None, "light".into());
+    let no_documents = |store: SyncHandle| {
+        handler(move |connection| {
+            let none = async |_, _| AcceptOutcome::Reject(AbortReason::NotFound);
+            let comparing = handle_connection(store.clone(), connection.clone(), none, None);
+            async move { drop(tokio::join!(comparing, connection.closed())) }
+        })
+    };
+
     let start = async |number| {
         let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
         let transport =
             Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await?;
         transport.access().add_members(voters.iter().map(|voter| voter.endpoint));
         voters.iter().for_each(|voter| transport.learn(voter));
-        members.start(NodeId(number), &transport);
+        members.start(NodeId(number), &transport, no_documents(store.clone()));
 
         let mut node = testing::node(NodeId(number), transport.id(), env!("CARGO_PKG_VERSION"));
         node.addresses = transport.address().addresses;

@@ -17,7 +17,7 @@ function setting(name, value, input, words) {
     command: command(words, values[name]),
     async run() {
       // The request replaces all settings, so the others must be current.
-      const { settings } = await request("GET /v1/cluster");
+      const { settings } = await request("GET /v1/cluster", { digest: false });
       await request("PUT /v1/cluster/settings", {}, { ...settings, [name]: Number(values[name]) });
     },
     done: `The number of ${name} is ${values[name]}.`,

@@ -80,7 +80,7 @@ function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down 
 
 /** Loads a row for each node that answers, and one for each of its peers that has limits. */
 async function loadLimits() {
-  const cluster = await request("GET /v1/cluster", { stale: true });
+  const cluster = await request("GET /v1/cluster", { stale: true, digest: false });
   const asked = cluster.nodes.filter((node) => node.state !== "unreachable");
   const answers = await Promise.allSettled(asked.map(({ id }) => request("GET /v1/transfers/limits", { node: id })));
   const ofPeers = ({ node, peers }) => peers.filter(({ peer }) => peer !== null).map((limits) => ({ node, ...limits }));

@@ -258,7 +258,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Status { stale, all, output } => status::run(client, stale, all, output).await,
         Verb::Upgrade { output } => upgrade::run(client, output).await,
         Verb::Set(set) => {
-            let settings = client.cluster(false).await?.settings;
+            let settings = client.cluster_without_digest(false).await?.settings;
             let view = client.change_settings(&Settings { copies: set.copies, ..settings }).await?;
             set.output.show(
                 &view,

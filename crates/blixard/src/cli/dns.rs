@@ -26,7 +26,7 @@ struct Record {
 
 /// Prints a record for each voter, because voters stay in the cluster longer than other nodes.
 pub(super) async fn print_records(client: &Client, domain: &Domain, output: Output) -> anyhow::Result<()> {
-    let cluster = client.cluster(false).await?;
+    let cluster = client.cluster_without_digest(false).await?;
     let voters = cluster.nodes.into_iter().filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)));
     let record = |node: blixard_api::NodeView| {
         let peer = PeerAddress { endpoint: node.endpoint_id, addresses: node.addresses, relay_url: node.relay_url };

@@ -71,7 +71,7 @@ async fn check(client: &Client, doctor: &Doctor) -> anyhow::Result<Vec<Checkup>>
     if !doctor.all {
         return Ok(vec![client.doctor(doctor.node).await?]);
     }
-    let nodes = client.cluster(true).await?.nodes;
+    let nodes = client.cluster_without_digest(true).await?.nodes;
     let checked = join_all(nodes.iter().map(async |node| (node.id, client.doctor(Some(node.id)).await))).await;
     let checkup = |(node, result): (NodeId, Result<Checkup, ClientError>)| match result {
         Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => {

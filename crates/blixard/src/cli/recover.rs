@@ -51,7 +51,7 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
     }
     let deadline = Instant::now() + LEADER_TIMEOUT;
     let leader = loop {
-        match client.cluster(false).await {
+        match client.cluster_without_digest(false).await {
             Ok(view) if !view.nodes.iter().any(|node| lost.contains(&node.id)) && view.leader.is_some() => {
                 break view.leader;
             }

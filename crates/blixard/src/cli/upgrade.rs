@@ -42,7 +42,7 @@ struct Step {
 
 /// Prints the plan.
 pub(super) async fn run(client: &Client, output: Output) -> anyhow::Result<()> {
-    let (cluster, level) = tokio::try_join!(client.cluster(false), client.feature_level(false))?;
+    let (cluster, level) = tokio::try_join!(client.cluster_without_digest(false), client.feature_level(false))?;
     let (vms, images) = tokio::try_join!(client.vms(false), client.images())?;
     let can_drain = level.level >= blixard_core::FeatureLevel::THIRD.number();
     let versions = cluster.nodes.iter().map(|node| node.version.as_str()).chain([env!("CARGO_PKG_VERSION")]);

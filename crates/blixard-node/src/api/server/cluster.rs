@@ -8,7 +8,7 @@ use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
 use super::body::Body;
 use super::peer_client::STATUS_TIMEOUT;
 use super::request::{Freshness, Path, Query, RequestContext};
-use super::response::Json;
+use super::response::{EncodedJson, Json};
 use super::state::Server;
 use super::view::{GroupStatus, margin};
 use blixard_api::{ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
@@ -20,12 +20,19 @@ const ASK_MEMBERS_AFTER: Duration = Duration::from_millis(500);
 const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(15);
 const FAILOVER_POLL: Duration = Duration::from_millis(100);
 
+#[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct Digest {
+    /// False to get zeros for `state_digest`. The digest takes time for each VM, during which the node applies nothing.
+    digest: Option<bool>,
+}
+
 pub(super) async fn show(
     State(server): State<Server>,
     Query(freshness): Query<Freshness>,
-) -> Result<Json<ClusterView>, Fault> {
+    Query(Digest { digest }): Query<Digest>,
+) -> Result<EncodedJson, Fault> {
     catch_up(&server, freshness).await;
-    view(&server).await.map(Json)
+    view(&server, digest.unwrap_or(true)).await
 }
 
 /// Waits for a current state, but only briefly: the status matters most when there is no quorum.
@@ -46,9 +53,9 @@ pub(super) async fn level(
 pub(super) async fn change_settings(
     State(server): State<Server>,
     Body(context, settings): Body<Settings>,
-) -> Result<Json<ClusterView>, Fault> {
+) -> Result<EncodedJson, Fault> {
     server.change(context, Change::ChangeSettings(settings)).await?;
-    view(&server).await.map(Json)
+    view(&server, true).await
 }
 
 pub(super) async fn leave(
@@ -98,11 +105,10 @@ async fn remove_node(server: &Server, context: RequestContext, node: NodeId, for
     }
 }
 
-async fn view(server: &Server) -> Result<ClusterView, Fault> {
+async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
     let seen = server.group_status().await;
-    let group = &seen.group;
-    let raft = &server.inner.raft;
-    raft.read_with_index(|state, applied| {
+    let look = move |state: &blixard_core::State, applied| {
+        let group = &seen.group;
         let cluster_id = state
             .cluster
             .ok_or_else(|| Fault::new(FaultKind::Unavailable, "this node is not part of a cluster yet"))?;
@@ -116,7 +122,7 @@ async fn view(server: &Server) -> Result<ClusterView, Fault> {
             last_contact_ms: last_contact_ms(&seen, node.id),
             capacity: node.capacity.allocatable(),
             used: state.used_on(node.id),
-            vms: state.vms_on(node.id).count(),
+            vms: state.count_vms_on(node.id),
             labels: node.labels.clone(),
             version: node.version.clone(),
             name: node.labels.get("name").or(state.host_names.get(&node.id)).cloned(),
@@ -142,12 +148,19 @@ async fn view(server: &Server) -> Result<ClusterView, Fault> {
             nodes,
             zones: zones.collect(),
             vms: state.vms.len(),
-            vms_unknown: state.vms.values().filter(|vm| seen.contacts.unknown_since(vm).is_some()).count(),
+            vms_unknown: (seen.contacts.silent.keys().flat_map(|node| state.vms_on(*node)))
+                .filter(|vm| seen.contacts.unknown_since(vm).is_some())
+                .count(),
             images: state.images.len(),
-            state_digest: BlobHash(state.digest()),
+            state_digest: BlobHash(if has_digest { state.digest() } else { [0; 32] }),
             applied,
         })
-    })
+    };
+    if has_digest {
+        server.long_response(look).await
+    } else {
+        Ok(EncodedJson::of(&server.inner.raft.read_with_index(look)?))
+    }
 }
 
 fn last_contact_ms(seen: &GroupStatus, node: NodeId) -> Option<u64> {

@@ -6,7 +6,7 @@ use blixard_core::{Answer, Change, ClientRole, FirstBoot, Vm, VmId, VmName};
 use super::body::Body;
 use super::outage::Source;
 use super::request::{Freshness, Path, Query, RequestContext};
-use super::response::Json;
+use super::response::{EncodedJson, Json};
 use super::state::Server;
 use super::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up, no_such};
 use blixard_api::{DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition, first_boot};
@@ -17,13 +17,12 @@ pub(super) async fn list(
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
     Query(page): Query<Page>,
-) -> Result<(Source, Json<Vec<DefinitionView>>), Fault> {
+) -> Result<(Source, EncodedJson), Fault> {
     let source = freshness.wait(&server).await?;
-    let views = server
-        .inner
-        .raft
-        .read(|state| page.of(state, &labels).into_iter().map(|vm| view(state, vm, context)).collect());
-    Ok((source, Json(views)))
+    let views = server.long_response(move |state, _| {
+        Ok(Vec::from_iter(page.of(state, &labels).into_iter().map(|vm| view(state, vm, context))))
+    });
+    Ok((source, views.await?))
 }
 
 pub(super) async fn show(

@@ -16,7 +16,27 @@ pub(super) struct Json<T>(pub(super) T);
 
 impl<T: serde::Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        axum::Json(self.0).into_response()
+        EncodedJson::of(&self.0).into_response()
+    }
+}
+
+/// Response with a JSON body that was encoded earlier, on another thread if it is long.
+pub(super) struct EncodedJson(serde_json::Result<Vec<u8>>);
+
+impl EncodedJson {
+    pub(super) fn of(value: &impl serde::Serialize) -> Self {
+        Self(serde_json::to_vec(value))
+    }
+}
+
+impl IntoResponse for EncodedJson {
+    fn into_response(self) -> Response {
+        match self.0 {
+            Ok(json) => {
+                ([(header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"))], json).into_response()
+            }
+            Err(error) => (http::StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        }
     }
 }
 

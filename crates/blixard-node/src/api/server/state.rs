@@ -15,6 +15,7 @@ use super::departure::Departure;
 use super::liveness::Liveness;
 use super::open_consoles::Consoles;
 use super::request::{Freshness, RequestContext};
+use super::response::EncodedJson;
 use super::tunnels::Tunnels;
 use super::uploads::Uploads;
 use crate::agent::Agent;
@@ -142,6 +143,15 @@ impl Server {
             self.inner.raft.barrier().await?;
         }
         Ok(())
+    }
+
+    /// Builds a response from the state and its index on another thread. It may take seconds in a large cluster.
+    pub(super) async fn long_response<T: serde::Serialize + Send + 'static>(
+        &self,
+        look: impl FnOnce(&blixard_core::State, u64) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<EncodedJson, Fault> {
+        let value = self.inner.raft.read_slowly(look).await.map_err(anyhow::Error::from)??;
+        Ok(blixard_runtime::tasks::blocking(move || EncodedJson::of(&value)).await.map_err(anyhow::Error::from)?)
     }
 
     /// Returns the earlier answer if this request was already carried out, or a fault if its id belongs to another

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::body::Body;
 use super::outage::Source;
 use super::request::{Freshness, Path, Query, RequestContext};
-use super::response::{CHUNKS_WAITING_MAX, Json, streamed};
+use super::response::{CHUNKS_WAITING_MAX, EncodedJson, Json, streamed};
 use super::state::Server;
 use super::view::vm_views;
 use super::vm_lookup::{Labels, Page, VmFreshness, deleted, find, look_up, no_such};
@@ -29,11 +29,10 @@ pub(super) async fn list(
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
     Query(page): Query<Page>,
-) -> Result<(Source, Json<Vec<VmView>>), Fault> {
+) -> Result<(Source, EncodedJson), Fault> {
     let source = freshness.wait(&server).await?;
     let seen = server.group_status().await;
-    let vms = server.inner.raft.read(|state| vm_views(state, &seen, &page.of(state, &labels)));
-    Ok((source, Json(vms)))
+    Ok((source, server.long_response(move |state, _| Ok(vm_views(state, &seen, &page.of(state, &labels)))).await?))
 }
 
 pub(super) async fn show(

@@ -22,7 +22,7 @@ struct Copy {
 pub(super) async fn show(client: &Client, name: &ImageName, output: Output) -> anyhow::Result<()> {
     let image = client.image(name).await?;
     let (caches, queues) = (client.caches().await?, client.transfers().await?);
-    let copies_wanted = client.cluster(false).await?.settings.copies;
+    let copies_wanted = client.cluster_without_digest(false).await?.settings.copies;
     let copies = copies(&image, &caches, &queues, copies_wanted);
     output.show(&copies, |copies| text(copies), |copies| copies.iter().map(|copy| copy.node).collect())
 }

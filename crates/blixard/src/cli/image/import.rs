@@ -119,7 +119,7 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
     }
 
     // A download takes minutes, so a cluster that cannot be reached is reported before.
-    node.ask(async |client| Ok(client.cluster(true).await?)).await?;
+    node.ask(async |client| Ok(client.cluster_without_digest(true).await?)).await?;
     with_download(&remote, async |download| add(&node, name, &import, Some(download)).await).await
 }
 

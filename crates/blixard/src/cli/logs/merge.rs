@@ -100,7 +100,7 @@ impl<'a> Merge<'a> {
     }
 
     async fn members(&self) -> Result<Vec<Source>, ClientError> {
-        let members = self.client.cluster(true).await?.nodes;
+        let members = self.client.cluster_without_digest(true).await?.nodes;
         let selected = members.iter().filter(|node| self.nodes.is_empty() || self.nodes.contains(&node.id));
         Ok(selected.map(|node| Source::new(node, &self.search, self.since)).collect())
     }

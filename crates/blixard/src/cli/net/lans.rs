@@ -29,7 +29,7 @@ pub(in crate::cli) async fn wait_for_bridge(client: &Client, mut view: LanView) 
     }
     if view.nodes.is_empty() {
         output::note(&format!("warning: no node can use network {} yet, so its VMs will wait", lan.name));
-        let nodes = client.cluster(true).await?.nodes;
+        let nodes = client.cluster_without_digest(true).await?.nodes;
         let asked = nodes.iter().take(ASKED_MAX).map(async |node| (node.id, client.router(Some(node.id)).await));
         for (node, router) in futures::future::join_all(asked).await {
             if let Some(reason) = router.ok().and_then(|mut router| router.unusable_lans.remove(&lan.name)) {

@@ -155,7 +155,7 @@ async fn read_status(
     client: &Client,
     before: Option<&ClusterView>,
 ) -> Result<(ClusterView, Option<Vec<VmView>>), ClientError> {
-    let cluster = client.cluster(true).await?;
+    let cluster = client.cluster_without_digest(true).await?;
     let is_changed = before.is_none_or(|before| vms_may_differ(before, &cluster));
     Ok((cluster, if is_changed { Some(client.vms(true).await?) } else { None }))
 }
