@@ -3,7 +3,7 @@
 //! cluster this saves most of the traffic.
 //!
 //! In a large cluster, a packet to each member for each write would take all of the leader's time. There, the leader
-//! pauses between two sends of entries to such a member, and sends changed heartbeats no sooner than unchanged ones.
+//! pauses between two sends of entries to such a member, and between two heartbeats.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -14,12 +14,16 @@ use openraft::raft::AppendEntriesRequest;
 use super::environment::{Environment, Group, LogId, Vote};
 
 /// Longest time between two equal heartbeats to a member that does not vote.
-const REPEAT_EVERY: Duration = Duration::from_millis(500);
+pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(500);
 
 /// Number of members above which a cluster is large.
 pub(super) const LARGE_MEMBERS: usize = 64;
-/// Pause between two sends of entries in a large cluster, for each of its members. This allows 2,500 sends a second.
-const PAUSE_PER_MEMBER: Duration = Duration::from_micros(400);
+/// Pause between two sends of entries in a large cluster, for each of its members. This allows 1,000 sends a second.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
+
+/// Rate at which the leader of a large cluster sends entries to all learners together. A burst of writes would
+/// otherwise delay the heartbeats to the voters, and end the leadership.
+const LEARNERS_BYTES_PER_S: f64 = (64 << 20) as f64;
 
 /// The voters, as far as this node knows. Until it knows any, it treats every member as a voter.
 #[derive(Debug, Clone, Default)]
@@ -34,6 +38,8 @@ struct Known {
     proposed: BTreeSet<u64>,
     /// Number of voters and learners.
     members: usize,
+    /// Time until which the rate for the learners is used up.
+    busy_until: Option<Instant>,
 }
 
 impl Voters {
@@ -46,6 +52,12 @@ impl Voters {
     /// remembered answer must not confirm the leadership for a linearizable read.
     pub(super) fn set_proposed(&self, voters: &BTreeSet<u64>) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).proposed.clone_from(voters);
+    }
+
+    /// Returns the pause after each send to a node, if it is a learner of a large cluster.
+    pub(super) fn pause_for(&self, node: u64) -> Option<Duration> {
+        let members = self.0.read().unwrap_or_else(PoisonError::into_inner).members;
+        (members > LARGE_MEMBERS && self.excludes(node)).then(|| PAUSE_PER_MEMBER * members as u32)
     }
 
     fn excludes(&self, node: u64) -> bool {
@@ -86,10 +98,16 @@ impl Heartbeats {
         Self { node, voters, last: Arc::default() }
     }
 
-    /// Returns the pause after each send of entries, if this is a learner of a large cluster.
+    /// Returns the pause after each send, if this is a learner of a large cluster.
     pub(super) fn pause(&self) -> Option<Duration> {
-        let members = self.voters.0.read().unwrap_or_else(PoisonError::into_inner).members;
-        (members > LARGE_MEMBERS && self.voters.excludes(self.node)).then(|| PAUSE_PER_MEMBER * members as u32)
+        self.voters.pause_for(self.node)
+    }
+
+    /// Counts bytes that were sent to a learner of a large cluster. Returns the wait until it may get more.
+    pub(super) fn count_sent(&self, bytes: usize, now: Instant) -> Duration {
+        let busy_until = &mut self.voters.0.write().unwrap_or_else(PoisonError::into_inner).busy_until;
+        let begin = busy_until.map_or(now, |until| until.max(now));
+        *busy_until.insert(begin + Duration::from_secs_f64(bytes as f64 / LEARNERS_BYTES_PER_S)) - now
     }
 
     /// Returns the remembered answer when the heartbeat need not be sent, otherwise the heartbeat to send.
@@ -101,7 +119,7 @@ impl Heartbeats {
         let content = (request.vote, request.prev_log_id, request.leader_commit);
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let is_same = |last: &Answered| {
-            (last.content == content || self.pause().is_some())
+            last.content == content
                 && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
                 && self.voters.excludes(self.node)
         };
@@ -159,11 +177,18 @@ mod tests {
         assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "an unchanged heartbeat is not repeated");
         assert_eq!(heartbeats.pause(), None);
         voters.set_current([1, 2, 3].into_iter(), 1000);
-        assert!(is_skipped_at(9, begin + REPEAT_EVERY), "a large cluster sends each changed heartbeat");
-        assert_eq!(heartbeats.pause(), Some(Duration::from_millis(400)));
+
+        assert_eq!(heartbeats.pause(), Some(Duration::from_secs(1)));
         voters.set_proposed(&BTreeSet::from([1, 2, 3, 4]));
         assert_eq!(heartbeats.pause(), None);
         assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "a heartbeat to a proposed voter is skipped");
+    }
+
+    #[test]
+    fn all_learners_share_one_rate() {
+        let (voters, now, second) = (Voters::default(), Instant::now(), Duration::from_secs(1));
+        let wait = |node, at| Heartbeats::to(node, voters.clone()).count_sent(64 << 20, at);
+        assert_eq!([wait(4, now), wait(5, now), wait(4, now + second * 9)], [second, second * 2, second]);
     }
 
     #[test]

@@ -47,6 +47,14 @@ impl Progress {
     }
 }
 
+/// The stored snapshot once it was read. All members that need it share this copy.
+#[derive(Default)]
+struct ReadSnapshot {
+    /// Number of snapshots that this process has stored.
+    stores: u64,
+    found: Option<(SnapshotMeta, Bytes)>,
+}
+
 /// The replicated state of this node. Clones share it with its readers.
 #[derive(Clone)]
 pub struct Machine<E> {
@@ -58,6 +66,7 @@ pub struct Machine<E> {
     applied: Applied,
     /// In memory only: no decision depends on it.
     traces: Arc<Mutex<BTreeMap<VmId, TraceContext>>>,
+    read_last: Arc<Mutex<ReadSnapshot>>,
     db: Arc<Database>,
     path: Arc<PathBuf>,
     // Declared after the database, so that it is dropped when the file is closed.
@@ -84,6 +93,7 @@ impl<E: Environment> Machine<E> {
             slow_read: Arc::default(),
             applied,
             traces: Arc::default(),
+            read_last: Arc::default(),
             db: Arc::new(db),
             path: Arc::new(path),
             held: Arc::default(),
@@ -157,6 +167,10 @@ impl<E: Environment> Machine<E> {
         Arc::downgrade(&self.held)
     }
 
+    fn read_last(&self) -> std::sync::MutexGuard<'_, ReadSnapshot> {
+        self.read_last.lock().expect("no holder of this lock panics")
+    }
+
     async fn store(&self, meta: &SnapshotMeta, state: Bytes) -> io::Result<()> {
         let last_log_id = meta.last_log_id;
         let meta = postcard::to_stdvec(meta).map_err(io::Error::other)?;
@@ -178,6 +192,8 @@ impl<E: Environment> Machine<E> {
             Ok::<_, redb::Error>(())
         };
         let written = E::blocking(write).await?;
+        let mut read_last = self.read_last();
+        *read_last = ReadSnapshot { stores: read_last.stores + 1, found: None };
         written.map_err(|error| storage_error(&path, "write a snapshot to", error))
     }
 }
@@ -190,8 +206,7 @@ fn load(db: &Database) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::err
     read_snapshot(db)
 }
 
-/// Reads the last snapshot. Writes nothing: while a member is unreachable, the leader may read it every 200 ms, and
-/// entries are applied only after that.
+/// Reads the last snapshot. Writes nothing, because entries are applied only after that.
 fn read_snapshot(db: &Database) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::error::Error>> {
     let table = db.begin_read()?.open_table(SNAPSHOT)?;
     let (Some(meta), Some(state)) = (table.get(META)?, table.get(STATE)?) else { return Ok(None) };
@@ -315,10 +330,20 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let stores = match &*self.read_last() {
+            ReadSnapshot { found: Some((meta, state)), .. } => {
+                return Ok(Some(Snapshot { meta: meta.clone(), snapshot: state.clone() }));
+            }
+            ReadSnapshot { stores, .. } => *stores,
+        };
         let (db, path) = (self.db.clone(), self.path.clone());
         let read = move || read_snapshot(&db).map_err(|error| storage_error(&path, "read a snapshot from", error));
         // Waits for the disk.
         let found = E::blocking(read).await??;
+        let mut read_last = self.read_last();
+        if read_last.stores == stores {
+            read_last.found.clone_from(&found);
+        }
         Ok(found.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }

@@ -1,6 +1,8 @@
 //! The sending side: openraft's requests to one peer. The transport shares its connections with other senders, and
 //! opens them again when they end.
 
+mod paced;
+
 use std::future::Future;
 use std::io;
 use std::marker::PhantomData;
@@ -28,6 +30,8 @@ use super::link::{Incoming, Link, Outgoing};
 use super::partial::hash_of;
 use super::wire::{KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_frame};
 
+use paced::PacedHeartbeat;
+
 /// Time limit for a peer to receive and install a snapshot, without the time for its size.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest expected transfer rate, a quarter of a Mbit/s. The time of a snapshot or of appended entries at this rate is
@@ -38,6 +42,9 @@ const HELD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shortest time limit for an answer to appended entries, without the time for their size. The peer answers after a
 /// disk write, and its disk may be busy.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// Time limit for a learner of a large group to answer. After a failure, the leader may delete entries that the learner
+/// still lacks, and then has to send it a snapshot.
+const LARGE_GROUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size up to which requests of a stream are collected into one write.
 const BATCH_BYTES: usize = 512 << 10;
 /// Maximum number of appends on the wire without an answer. openraft's own pipeline is shorter.
@@ -64,7 +71,7 @@ impl<E: Environment> RaftNetworkFactory<Group<E>> for Network<E> {
         // has.
         let endpoint = node.addr.parse().unwrap_or(EndpointId([0; 32]));
         let heartbeats = Heartbeats::to(id, self.voters.clone());
-        Peer { link: self.link.clone(), endpoint, stream: None, heartbeats, environment: PhantomData }
+        Peer { link: self.link.clone(), endpoint, stream: None, heartbeats, paced: PacedHeartbeat::default() }
     }
 }
 
@@ -75,12 +82,12 @@ struct UnaryStream {
 }
 
 /// One peer of this node.
-pub(super) struct Peer<E> {
+pub(super) struct Peer<E: Environment> {
     link: Arc<dyn Link>,
     endpoint: EndpointId,
     stream: Option<UnaryStream>,
     heartbeats: Heartbeats,
-    environment: PhantomData<E>,
+    paced: PacedHeartbeat<E>,
 }
 
 fn unreachable<E: Environment>(error: io::Error) -> RPCError<Group<E>> {
@@ -174,6 +181,10 @@ impl<E: Environment> Peer<E> {
     ) -> Result<SnapshotResponse<Group<E>>, RPCError<Group<E>>> {
         let Snapshot { meta, snapshot } = snapshot;
         let len = snapshot.len() as u64;
+        // openraft repeats this for a member that is away, and a large snapshot takes long to hash.
+        let opened = E::timeout(HELD_TIMEOUT, self.link.open(self.endpoint, KIND_UNARY)).await;
+        let (send, recv) = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(unreachable)?;
+        self.stream = Some(UnaryStream { send, recv, buffer: BytesMut::new() });
         let hash = hash_of::<E>(&snapshot).await.map_err(unreachable)?;
         match self.call(Request::SnapshotHeld(hash), Bytes::new(), HELD_TIMEOUT).await {
             Ok(held) => {
@@ -274,6 +285,7 @@ impl<E: Environment> Peer<E> {
             return Box::pin(futures::stream::iter([self.heartbeat(first, timeout).await]));
         }
         let input = futures::stream::iter([first].into_iter().chain(second.flatten())).chain(input);
+        let timeout = if self.heartbeats.pause().is_some() { LARGE_GROUP_TIMEOUT } else { timeout };
         let opening = E::timeout(E::answer_timeout(timeout), self.link.open(self.endpoint, KIND_APPEND));
         let (send, recv) = match opening.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(opened) => opened,
@@ -311,9 +323,10 @@ impl<E: Environment> Peer<E> {
         request: AppendEntriesRequest<Group<E>>,
         timeout: Duration,
     ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
+        if let Some(pause) = self.heartbeats.pause() {
+            return self.paced_heartbeat(request, pause).await;
+        }
         let heartbeat = match self.heartbeats.next(&request, E::now()) {
-            // openraft asks again after its time limit. An answer would cost it a search through all members.
-            Ok(_) if self.heartbeats.pause().is_some() => return std::future::pending().await,
             Ok(answer) => return Ok(Ok(answer)),
             Err(heartbeat) => heartbeat,
         };
@@ -358,9 +371,11 @@ where
             // The task that reads answers fails as well, and reports the error.
             return;
         }
-        // A member that catches up gets full batches without a pause.
-        if let Some(pause) = to.pause().filter(|_| out.len() < BATCH_BYTES) {
-            E::sleep(pause).await;
+        if let Some(pause) = to.pause() {
+            let bytes = std::mem::take(&mut out).len();
+            // A member that catches up gets full batches as fast as the rate allows.
+            let pause = if bytes < BATCH_BYTES { pause } else { Duration::ZERO };
+            E::sleep(pause.max(to.count_sent(bytes, E::now()))).await;
         }
         out.clear();
     }

@@ -12,16 +12,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
 use blixard_runtime::tasks;
-use openraft::async_runtime::WatchReceiver;
+use openraft::async_runtime::{Select4, WatchReceiver};
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 
 use super::environment::Environment;
+use super::heartbeats::LARGE_MEMBERS;
 use super::link::Link;
 use super::machine::OpenRaft;
 
@@ -37,6 +39,10 @@ const HEARTBEAT_PERCENT: u32 = 120;
 /// although the peer is no farther away.
 const MEASUREMENTS: usize = 4;
 
+/// Shortest time between two turns of openraft's main loop in the leader of a large group.
+const GATHER: Duration = Duration::from_millis(4);
+
+static LEADS_LARGE_GROUP: AtomicBool = AtomicBool::new(false);
 static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
 
 #[derive(Debug, Clone, Copy)]
@@ -125,6 +131,8 @@ pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
+            let is_large = membership.nodes().count() > LARGE_MEMBERS;
+            LEADS_LARGE_GROUP.store(is_large && metrics.state.is_leader(), Ordering::Relaxed);
             let endpoint = |node: &openraft::BasicNode| node.addr.parse::<EndpointId>().ok();
             let voters = membership.voter_ids().filter_map(|id| endpoint(membership.get_node(&id)?));
             (
@@ -242,6 +250,21 @@ impl AsyncRuntime for Runtime {
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Moment, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(stretched(deadline - <Moment as openraft::Instant>::now()), future)
+    }
+
+    /// openraft's main loop waits here. Each of its turns copies facts about all members, so the leader of a large group
+    /// lets events gather.
+    async fn select4<A, B, C, D>(a: A, b: B, c: C, d: D) -> Select4<A::Output, B::Output, C::Output, D::Output>
+    where
+        A: Future + OptionalSend,
+        B: Future + OptionalSend,
+        C: Future + OptionalSend,
+        D: Future + OptionalSend,
+    {
+        if LEADS_LARGE_GROUP.load(Ordering::Relaxed) {
+            tokio::time::sleep(GATHER).await;
+        }
+        TokioRuntime::select4(a, b, c, d).await
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

@@ -102,6 +102,8 @@ impl<E: Environment> Raft<E> {
         let leader = metrics.current_leader?;
         let silence_max = E::stretched(self.silence_max);
         if leader != self.node.0 {
+            // The learners of a large group get fewer heartbeats.
+            let silence_max = silence_max + self.voters.pause_for(self.node.0).unwrap_or_default() * 2;
             return self.detector.heard_within(silence_max, E::now()).then_some(leader);
         }
         let is_new = !self.detector.leads_longer_than(metrics.current_term, silence_max, E::now());

@@ -20,7 +20,7 @@ const IMAGE: &str = "small";
 const STEPS: u32 = 10;
 /// Longest time for all members to join, for a step, and for the joiner to catch up.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Interval between two looks at the progress. Each takes processor time from a voter.
+/// Shortest interval between two looks at the progress. Each takes processor time from a voter.
 const POLL: Duration = Duration::from_millis(200);
 /// Wait before the leader's load at rest is measured, and the duration of that.
 const REST: Duration = Duration::from_secs(10);
@@ -93,9 +93,12 @@ fn wait_until_ready(cluster: &mut Cluster, count: u64) -> Result<()> {
 }
 
 fn wait_until_running(cluster: &mut Cluster, node: u64, count: u32) -> Result<()> {
+    let mut last_look = Duration::ZERO;
     cluster.wait_at_most(TIMEOUT, &format!("{count} running VMs on node {node}"), |cluster| {
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL.max(last_look * 20));
+        let started = Instant::now();
         let metrics = idle::metrics(cluster, node)?;
+        last_look = started.elapsed().min(POLL / 4);
         let running = metrics.lines().find_map(|line| line.strip_prefix("blixard_vms{phase=\"running\"} "));
         ensure!(running == Some(&count.to_string()), "{running:?} run");
         Ok(())

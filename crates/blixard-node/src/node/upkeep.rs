@@ -153,7 +153,8 @@ pub(super) async fn keep_access(
             let tokens = state.tokens.values().filter(|token| !token.revoked && token.uses_left != Some(0));
             tokens.map(|token| (relay::pass(&token.secret_hash), token.expires_at)).collect::<Vec<_>>()
         }));
-        tasks::pause(BATCH_TIME, members.len()).await;
+        // The check of a key takes as long as a look at several items.
+        tasks::pause(BATCH_TIME, members.len() * 5).await;
         tokio::select! {
             () = applied.changed() => {}
             // If `contact` is closed, its value no longer changes.

@@ -1,0 +1,119 @@
+//! Heartbeats to the learners of a large group.
+//!
+//! openraft asks for a heartbeat at each of its intervals, and drops it after as long. A busy leader would get no answer
+//! in time, and would send ever more. So a task sends each heartbeat, and a later call picks its answer up. Calls in
+//! between return nothing, because each answer costs openraft a search through all members.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use openraft::errors::RPCError;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use tokio::sync::oneshot;
+
+use super::{Peer, UnaryStream};
+use crate::environment::{Environment, Group, LogId};
+use crate::heartbeats::REPEAT_EVERY;
+use crate::wire::Request;
+
+/// Time limit for an answer, on a LAN.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The answer of the member, and the stream for the next heartbeat.
+type Answered<E> = (Result<AppendEntriesResponse<Group<E>>, RPCError<Group<E>>>, Option<UnaryStream>);
+
+/// The last heartbeat to one member.
+#[derive(Default)]
+pub(super) struct PacedHeartbeat<E: Environment> {
+    sent_at: Option<Instant>,
+    /// Entry that it names, and its answer, until that is picked up.
+    awaited: Option<(Option<LogId>, oneshot::Receiver<Answered<E>>)>,
+}
+
+impl<E: Environment> Peer<E> {
+    /// Sends a heartbeat if one is due. Returns when the answer to the last one has arrived, and otherwise never.
+    pub(super) async fn paced_heartbeat(
+        &mut self,
+        request: AppendEntriesRequest<Group<E>>,
+        pause: Duration,
+    ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
+        let (known, now) = (request.prev_log_id, E::now());
+        if self.paced.awaited.is_none() && self.paced.sent_at.is_none_or(|at| now >= at + pause.max(REPEAT_EVERY)) {
+            let (link, heartbeats, paced) = (self.link.clone(), self.heartbeats.clone(), PacedHeartbeat::default());
+            let mut sender = Self { link, endpoint: self.endpoint, stream: self.stream.take(), heartbeats, paced };
+            let (done, answer) = oneshot::channel();
+            self.paced = PacedHeartbeat { sent_at: Some(now), awaited: Some((known, answer)) };
+            E::spawn(async move {
+                let answer = sender.call(Request::Append(request), Bytes::new(), E::answer_timeout(TIMEOUT)).await;
+                // The member may have been removed meanwhile.
+                let _ = done.send((answer, sender.stream));
+            });
+        }
+
+        if let Some((named, answer)) = &mut self.paced.awaited {
+            let (named, answered) = (*named, answer.await);
+            self.paced.awaited = None;
+            if let Ok((answer, stream)) = answered {
+                self.stream = stream;
+                let answer = answer?.into_stream_result(known, known);
+                // openraft takes a refusal for that of the entry which it names now.
+                if answer.is_ok() || named == known {
+                    return Ok(answer);
+                }
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use blixard_transport::{Protocol, handler};
+    use bytes::BytesMut;
+    use futures::FutureExt;
+    use openraft::network::RaftNetworkFactory;
+    use tokio::io::AsyncReadExt;
+
+    use super::super::Network;
+    use super::*;
+    use crate::wire::{put_frame, read_frame};
+    use crate::{Real, Vote, testing};
+
+    #[tokio::test]
+    async fn dropped_calls_send_one_heartbeat_and_a_later_call_gets_its_answer() {
+        let (leader, member) = (testing::transport().await, testing::transport().await);
+        let received = Arc::new(AtomicUsize::new(0));
+        let counted = received.clone();
+        let answer = handler(move |connection| {
+            let counted = counted.clone();
+            async move {
+                let ((mut send, mut recv), mut buffer) = (connection.accept_bi().await.unwrap(), BytesMut::new());
+                recv.read_u8().await.unwrap();
+                while let Ok(Some(_)) = read_frame::<Real>(&mut recv, &mut buffer).await {
+                    counted.fetch_add(1, Ordering::Relaxed);
+                    let mut out = BytesMut::new();
+                    put_frame(&mut out, &Ok::<_, String>(AppendEntriesResponse::<Group<Real>>::Success)).unwrap();
+                    send.write_all(&out).await.unwrap();
+                }
+            }
+        });
+        member.access().add_members([leader.id()]);
+        member.serve(vec![(Protocol::Raft, answer)]);
+        leader.learn(&member.address());
+        leader.connect(member.id(), Protocol::Raft).await.unwrap();
+
+        let mut network = Network::<Real>::new(Arc::new(leader), Default::default());
+        let mut peer = network.new_client(2, &openraft::BasicNode::new(member.id())).await;
+        let request =
+            || AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries: vec![] };
+        let pause = Duration::from_secs(3600);
+        (0..20).for_each(|_| assert!(peer.paced_heartbeat(request(), pause).now_or_never().is_none()));
+        assert!(matches!(peer.paced_heartbeat(request(), pause).await, Ok(Ok(None))));
+        assert!(peer.paced_heartbeat(request(), pause).now_or_never().is_none() && peer.paced.awaited.is_none());
+        assert_eq!(received.load(Ordering::Relaxed), 1);
+    }
+}
