@@ -20,10 +20,12 @@ mod machine;
 mod membership;
 mod network;
 mod partial;
+mod prepare;
 mod raft_clock;
 mod read_index;
 mod real;
 mod recovery;
+mod requests;
 mod server;
 mod settings;
 #[doc(hidden)]
@@ -41,17 +43,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::limits::CONSENSUS_TIMEOUT_S;
-use blixard_core::{Command, ConsensusError, EndpointId, NodeId, Outcome, State, VmId};
-use blixard_runtime::metrics::{Metrics, observe, outcome};
-use blixard_runtime::trace::{self, TraceContext};
+use blixard_core::{EndpointId, NodeId, State, VmId};
+use blixard_runtime::metrics::Metrics;
+use blixard_runtime::trace::TraceContext;
 use blixard_transport::{Handler, Transport};
-use bytes::Bytes;
-use futures::future::BoxFuture;
+
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use redb::Database;
 use tokio::sync::watch;
-use tracing::{Instrument, info_span};
 
 pub use applied::AppliedWatch;
 // Name of release 0.2.0.
@@ -61,7 +61,6 @@ pub use environment::{
     ApplyResponse, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta, StoredMembership, Vote,
 };
 use fence::Fence;
-pub use files::prepare;
 use files::{LOG_FILE, STATE_FILE, storage_error};
 use heartbeats::Voters;
 use level_gate::LevelGate;
@@ -70,31 +69,21 @@ use log::{CommitMark, LogView};
 pub use log::{LogStore, Rewrite};
 pub use machine::Machine;
 use machine::OpenRaft;
-use network::{AskError, Network};
+use network::Network;
 use partial::Partial;
+pub use prepare::prepare;
 use read_index::ReadRounds;
 pub use real::Real;
 pub use recovery::rewrite;
 pub use settings::{RaftConfig, settings};
 pub use view::GroupView;
 pub use wire::reread_requests;
-use wire::{Forwarded, Request};
 
 /// Time limit for a proposal or a linearizable read, including the search for a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(CONSENSUS_TIMEOUT_S);
-/// Wait before a request is sent again when no leader is known or reachable.
-const RETRY_WAIT: Duration = Duration::from_millis(50);
-
 /// A leader counts as lost after a silence of this many longest election timeouts. After two, the other voters have
 /// stood for election; the rest allows for a busy host that misses a few more.
 const SILENT_ELECTIONS_MAX: u32 = 6;
-
-/// Returns the node to ask next without a wait, after `asked` said that it does not lead and gave this hint. Returns no
-/// node that has said so since the last wait: the two nodes of a transfer of leadership name each other.
-fn next_to_ask(not_leading: &mut Vec<u64>, asked: u64, hint: Option<u64>) -> Option<u64> {
-    not_leading.push(asked);
-    hint.filter(|hint| !not_leading.contains(hint))
-}
 
 /// The opened stores of a member.
 pub struct Stores<E: Environment> {
@@ -271,204 +260,9 @@ impl<E: Environment> Raft<E> {
         self.raft.initialize(BTreeMap::from([(self.node.0, member)])).await.context("start a new Raft group")
     }
 
-    /// Has the leader write a command, and waits until it is applied on the leader and on this node. Later reads on
-    /// this node include its effect.
-    ///
-    /// # Errors
-    /// When no leader answers in time, or this node does not catch up. The error says whether the command may have
-    /// been written.
-    pub async fn propose(&self, command: &Command) -> Result<Outcome, ConsensusError> {
-        let bytes = Bytes::from(command.encode());
-        // Every command may be sent again after a lost answer. One with a request id takes effect once, however often
-        // it arrives; the others are derived from the current state each time.
-        let start = E::now();
-        let propose = async {
-            let trace = TraceContext::current();
-            let request = Request::Propose(bytes.clone(), trace);
-            let written = self
-                .with_leader(&request, || server::propose_locally(&self.raft, &self.gate, bytes.clone(), trace))
-                .await?;
-            let (index, outcome) = written;
-            self.caught_up(index).await.map_err(|reason| ConsensusError::Unknown { reason })?;
-            Ok(outcome)
-        };
-        // On the heap, because callers nest this future deeply in their own.
-        let propose: BoxFuture<'_, _> = Box::pin(propose);
-        let answer = propose.instrument(trace::here(|| info_span!(target: trace::TARGET, "propose"))).await;
-        observe(&self.metrics.proposal_times, start.elapsed());
-        self.metrics.proposals.get_or_create(&outcome(answer.is_ok())).inc();
-        answer
-    }
-
-    /// Proposes commands in their order, like [`Raft::propose`]. They share one request if the feature level allows it.
-    ///
-    /// # Errors
-    /// As for a single command. Some of them may have been written then, and any may be written twice.
-    pub async fn propose_all(&self, commands: &[Command]) -> Result<Vec<Outcome>, ConsensusError> {
-        let is_batch = commands.len() > 1
-            && self.read(|state| state.level >= blixard_core::FeatureLevel::THIRD)
-            && commands.iter().all(|command| self.gate.is_open_for(&command.change));
-        if !is_batch {
-            let mut outcomes = Vec::new();
-            for command in commands {
-                outcomes.push(self.propose(command).await?);
-            }
-            return Ok(outcomes);
-        }
-
-        let (start, encoded) = (E::now(), Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode()))));
-        let propose: BoxFuture<'_, _> = Box::pin(async {
-            let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
-            let (index, outcomes) = self.with_leader(&Request::ProposeAll(encoded.clone()), here).await?;
-            self.caught_up(index).await.map(|()| outcomes).map_err(|reason| ConsensusError::Unknown { reason })
-        });
-        let answer = propose.await;
-        observe(&self.metrics.proposal_times, E::now().saturating_duration_since(start));
-        self.metrics.proposals.get_or_create(&outcome(answer.is_ok())).inc_by(commands.len() as u64);
-        answer
-    }
-
     /// Trace context of the latest command on a VM, while this process keeps it.
     pub fn trace_of(&self, vm: VmId) -> Option<TraceContext> {
         self.machine.trace_of(vm)
-    }
-
-    /// Waits until this node can read everything that was acknowledged before the call.
-    ///
-    /// # Errors
-    /// When no leader answers in time.
-    pub async fn barrier(&self) -> Result<(), ConsensusError> {
-        let answer = Box::pin(self.with_leader(&Request::ReadIndex, || self.reads.read_index(&self.raft))).await;
-        let index = answer.map_err(ConsensusError::of_read)?;
-        self.caught_up(index).await.map_err(|reason| ConsensusError::NoLeader { reason })
-    }
-
-    /// Waits until this node has applied the log entry at `index`. Returns the reason when that takes too long.
-    async fn caught_up(&self, index: u64) -> Result<(), String> {
-        if self.read_with_index(|_, applied| applied >= index) {
-            return Ok(());
-        }
-        let mut runs = self.runs.clone();
-        let applied = async {
-            tokio::select! {
-                biased;
-                () = self.machine.reaches(index) => true,
-                // Nothing more will be applied. Return at once: the caller holds files and a port that have to be
-                // released.
-                _ = runs.changed() => false,
-            }
-        };
-        match E::timeout(ANSWER_TIMEOUT, applied).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err("this node's consensus has stopped".to_owned()),
-            Err(_) => Err(format!("this node has not applied log index {index} in time")),
-        }
-    }
-
-    async fn with_leader<T, Here, Fut>(&self, request: &Request<E>, here: Here) -> Result<T, ConsensusError>
-    where
-        T: serde::de::DeserializeOwned + Send,
-        Here: Fn() -> Fut + Send + Sync,
-        Fut: Future<Output = Forwarded<T>> + Send,
-    {
-        let deadline = E::now() + ANSWER_TIMEOUT;
-        let mut lost = false;
-        let mut hint = None;
-        // Nodes that have said since the last wait that they do not lead.
-        let mut not_leading = Vec::new();
-        let mut reason = String::from("this node has no contact with a leader that a majority of the voters follows");
-        loop {
-            let seen = {
-                let metrics = self.raft.metrics();
-                let metrics = metrics.borrow_watched();
-                match self.stopped(&metrics) {
-                    Some(reason) => Err(ConsensusError::Stopped { reason }),
-                    None => Ok(hint.take().or_else(|| self.leading(&metrics))),
-                }
-            };
-            let leader = match seen {
-                Ok(leader) => leader,
-                Err(stopped) => {
-                    // Delay the error: a caller that retries in a loop would take the time that stopping the node
-                    // needs.
-                    E::sleep(RETRY_WAIT).await;
-                    return Err(stopped);
-                }
-            };
-            if let Some(leader) = leader {
-                // Each future that wraps another one holds it twice, so the large ones are on the heap.
-                let attempt = async {
-                    if leader == self.node.0 {
-                        return Ok(Box::pin(here()).await);
-                    }
-                    let Some(peer) = self.endpoint_of(leader) else {
-                        return Err((false, format!("node {leader} leads, but this node does not know its key")));
-                    };
-                    Box::pin(network::ask::<E, Forwarded<T>>(&*self.link, peer, request, deadline)).await.map_err(
-                        |error| match error {
-                            AskError::NotSent(error) => (false, format!("node {leader} leads: {error}")),
-                            AskError::Lost(error) => (true, format!("node {leader} leads: {error}")),
-                        },
-                    )
-                };
-                // A dead leader does not answer, and its connection takes seconds to time out. Give up on it as soon
-                // as another leader is elected.
-                let attempt = async {
-                    tokio::select! {
-                        biased;
-                        answer = attempt => answer,
-                        () = Box::pin(self.leader_replaced(leader)) => Err((true, format!("node {leader} was replaced as leader"))),
-                    }
-                };
-                match E::timeout_at(deadline, attempt).await {
-                    Ok(Ok(Forwarded::Done(answer))) => return Ok(answer),
-                    Ok(Ok(Forwarded::NotLeader(other))) => {
-                        reason = format!("node {leader} is no longer the leader");
-                        hint = next_to_ask(&mut not_leading, leader, other);
-                        if hint.is_some() {
-                            continue;
-                        }
-                    }
-                    Ok(Ok(Forwarded::Failed(error))) => {
-                        lost = true;
-                        reason = error;
-                    }
-                    Ok(Err((sent, error))) => {
-                        lost |= sent;
-                        reason = error;
-                    }
-                    Err(_) => {
-                        let reason = format!("node {leader} did not answer in time");
-                        return Err(ConsensusError::Unknown { reason });
-                    }
-                }
-            }
-            if E::now() + RETRY_WAIT >= deadline {
-                return Err(if lost {
-                    ConsensusError::Unknown { reason }
-                } else {
-                    ConsensusError::NoLeader { reason }
-                });
-            }
-            E::sleep(RETRY_WAIT).await;
-            not_leading.clear();
-        }
-    }
-
-    /// Waits until this node learns of a new leader other than `asked`.
-    async fn leader_replaced(&self, asked: u64) {
-        let mut metrics = self.raft.metrics();
-        let before = metrics.borrow_watched().current_leader;
-        loop {
-            let leader = metrics.borrow_watched().current_leader;
-            if leader.is_some_and(|leader| leader != asked) && leader != before {
-                return;
-            }
-            if metrics.changed().await.is_err() {
-                // Raft has stopped. The request itself will report that.
-                return std::future::pending().await;
-            }
-        }
     }
 
     fn endpoint_of(&self, node: u64) -> Option<EndpointId> {
@@ -526,18 +320,5 @@ impl<E: Environment> Raft<E> {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nodes_that_name_each_other_as_leader_are_asked_once_per_retry() {
-        let mut not_leading = Vec::new();
-        assert_eq!(next_to_ask(&mut not_leading, 1, Some(2)), Some(2));
-        assert_eq!(next_to_ask(&mut not_leading, 2, Some(1)), None);
-        assert_eq!(next_to_ask(&mut Vec::new(), 1, Some(1)), None, "a node that names itself is asked again");
     }
 }

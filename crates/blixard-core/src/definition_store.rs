@@ -70,13 +70,9 @@ impl State {
 
     /// Returns what a snapshot has to store in addition to the released forms: a JSON object by the ids of the VMs.
     pub(crate) fn definition_additions(&self) -> Option<Vec<u8>> {
-        use std::io::Write;
-        let mut json = Vec::new();
-        for (id, stored) in self.definitions.0.iter().filter(|(_, stored)| !stored.additions.is_empty()) {
-            let before = if json.is_empty() { '{' } else { ',' };
-            write!(json, "{before}\"{id}\":{}", stored.additions).expect("a vector takes all bytes");
-        }
-        (!json.is_empty()).then(|| [json.as_slice(), b"}"].concat())
+        let with_additions = self.definitions.0.iter().filter(|(_, stored)| !stored.additions.is_empty());
+        let members: Vec<_> = with_additions.map(|(id, stored)| format!("\"{id}\":{}", stored.additions)).collect();
+        (!members.is_empty()).then(|| format!("{{{}}}", members.join(",")).into_bytes())
     }
 
     /// Builds the definitions of the VMs that have additions in a snapshot.

@@ -149,6 +149,11 @@ impl State {
         listed.filter_map(|id| self.vms.get(id)).chain(searched.filter(move |vm| set.contains(self, vm)))
     }
 
+    /// Returns the vms placed on a node.
+    pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.vms_in(VmSet::On(Some(node)))
+    }
+
     /// Returns the number of VMs on a node.
     pub fn count_vms_on(&self, node: NodeId) -> usize {
         match &self.index.0 {

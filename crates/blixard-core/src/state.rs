@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::index::VmSet;
 use crate::{
     Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret,
     EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node,
@@ -110,11 +109,6 @@ impl State {
     /// Returns the member with this key.
     pub fn node_of(&self, endpoint: &EndpointId) -> Option<&Node> {
         self.nodes.values().find(|node| node.endpoint == *endpoint)
-    }
-
-    /// Returns the vms placed on a node.
-    pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        self.vms_in(VmSet::On(Some(node)))
     }
 
     /// Returns the vms that need an image.

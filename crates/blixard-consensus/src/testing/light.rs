@@ -111,6 +111,7 @@ impl LightMembers {
         loop {
             let mut vms = Vec::new();
             tokio::select! {
+                biased;
                 _ = contact.tick() => drop(self.ask::<u64>(&transport, &Request::ReadIndex).await),
                 _ = placed.recv_many(&mut vms, 64) => {}
             }

@@ -28,7 +28,9 @@ function search({ node, level, span, text, vm }, signal) {
   async function load() {
     const hosts = node
       ? [Number(node)]
-      : (state.cluster.value ?? (await request("GET /v1/cluster", { stale: true, digest: false }))).nodes.map(({ id }) => id);
+      : (state.cluster.value ?? (await request("GET /v1/cluster", { stale: true, digest: false }))).nodes.map(
+          ({ id }) => id,
+        );
     const notes =
       hosts.length > HOSTS_MAX ? [`Only ${HOSTS_MAX} of ${count(hosts.length, "host")} are asked: choose one.`] : [];
     /** @param {number} node */

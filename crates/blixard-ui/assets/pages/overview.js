@@ -207,7 +207,9 @@ const rebalanceButton = () =>
 export function overviewPage(signal) {
   /** Returns the answers of the first hosts. @type {<T>(ask: (node: number) => Promise<T>) => Promise<Map<number, T>>} */
   async function askHosts(ask) {
-    const ready = (await request("GET /v1/cluster", { stale: true, digest: false })).nodes.filter((node) => node.state === "ready");
+    const ready = (await request("GET /v1/cluster", { stale: true, digest: false })).nodes.filter(
+      (node) => node.state === "ready",
+    );
     const answers = await Promise.allSettled(
       ready.slice(0, ASKED_MAX).map(async ({ id }) => /** @type {const} */ ([id, await ask(id)])),
     );
