@@ -81,6 +81,8 @@ pub use wire::reread_requests;
 
 /// Time limit for a proposal or a linearizable read, including the search for a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(CONSENSUS_TIMEOUT_S);
+/// Wait before a request is sent again when no leader is known or reachable.
+const RETRY_WAIT: Duration = Duration::from_millis(50);
 /// A leader counts as lost after a silence of this many longest election timeouts. After two, the other voters have
 /// stood for election; the rest allows for a busy host that misses a few more.
 const SILENT_ELECTIONS_MAX: u32 = 6;

@@ -1,7 +1,5 @@
 //! Proposals and linearizable reads. This node sends them to the leader, and finds it again after a change.
 
-use std::time::Duration;
-
 use blixard_core::{Command, ConsensusError, Outcome};
 use blixard_runtime::metrics::{observe, outcome};
 use blixard_runtime::trace::{self, TraceContext};
@@ -13,10 +11,7 @@ use tracing::{Instrument, info_span};
 use super::environment::Environment;
 use super::network::{self, AskError};
 use super::wire::{Forwarded, Request};
-use super::{ANSWER_TIMEOUT, Raft, server};
-
-/// Wait before a request is sent again when no leader is known or reachable.
-const RETRY_WAIT: Duration = Duration::from_millis(50);
+use super::{ANSWER_TIMEOUT, RETRY_WAIT, Raft, server};
 
 /// Returns the node to ask next without a wait, after `asked` said that it does not lead and gave this hint. Returns no
 /// node that has said so since the last wait: the two nodes of a transfer of leadership name each other.
@@ -115,7 +110,7 @@ impl<E: Environment> Raft<E> {
         }
     }
 
-    async fn with_leader<T, Here, Fut>(&self, request: &Request<E>, here: Here) -> Result<T, ConsensusError>
+    pub(super) async fn with_leader<T, Here, Fut>(&self, request: &Request<E>, here: Here) -> Result<T, ConsensusError>
     where
         T: serde::de::DeserializeOwned + Send,
         Here: Fn() -> Fut + Send + Sync,

@@ -73,7 +73,7 @@ impl State {
             None => self.definition(vm).placement.node == Some(node),
         };
         let copied = self.vms_copied_to(node).filter(|vm| self.uses_image(vm, image));
-        let candidates = self.vms_on(node).chain(self.vms_in(crate::index::VmSet::On(None)));
+        let candidates = self.vms_on(node).chain(self.vms_in(crate::index_tables::VmSet::On(None)));
         let mut using: Vec<_> = candidates.filter(needed_there).filter(|vm| self.uses_image(vm, image)).collect();
         using.sort_by_key(|vm| vm.id);
         let vms: Vec<_> = using.into_iter().chain(copied).map(|vm| &vm.name).collect();

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use load::{Demand, Load};
 
 use crate::definition::Record;
-use crate::index::VmSet;
+use crate::index_tables::VmSet;
 use crate::{Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName};
 
 /// One whole, for shares in millionths.

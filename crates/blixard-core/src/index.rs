@@ -3,27 +3,10 @@
 //! The fields of [`State`] are public, and a program that changes them cannot update an index. So a state has one only
 //! after [`State::build_index`], and a clone has none. Each query gives the same result with and without it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeSet;
 
+use crate::index_tables::{Tables, VmIndex, VmSet};
 use crate::{NodeId, Resources, State, Vm, VmDefinition, VmId, VmName};
-
-/// Set of VMs that the index lists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum VmSet {
-    /// VMs on a node, or without one.
-    On(Option<NodeId>),
-    /// Those of them that can keep another VM from their node.
-    ExclusiveOn(Option<NodeId>),
-    /// VMs with `ha` or replicas.
-    Replicated,
-    /// VMs with a card in a LAN.
-    InLan,
-    /// VMs with published ports.
-    Publishing,
-    /// VMs that run only on a node with a router.
-    NeedingRouter,
-}
 
 fn node_of(vm: &Vm) -> Option<NodeId> {
     vm.placement.map(|placement| placement.node)
@@ -52,41 +35,6 @@ impl VmDefinition {
     /// Returns true if its group or its ports can keep another VM from its node.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.placement.anti_affinity.is_some() || self.ports().next().is_some()
-    }
-}
-
-/// Index of a state, if it has one. It is no part of the state's value.
-#[derive(Default)]
-pub struct VmIndex(Option<Tables>);
-
-#[derive(Default, PartialEq)]
-struct Tables {
-    /// Values with which each VM was entered.
-    entered: BTreeMap<VmId, (VmName, Option<NodeId>, Resources)>,
-    by_name: BTreeMap<VmName, VmId>,
-    /// Sets that are not empty.
-    sets: BTreeMap<VmSet, BTreeSet<VmId>>,
-    /// Sums for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.
-    reserved: BTreeMap<Option<NodeId>, Resources>,
-}
-
-impl Clone for VmIndex {
-    fn clone(&self) -> Self {
-        Self(None)
-    }
-}
-
-impl PartialEq for VmIndex {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for VmIndex {}
-
-impl fmt::Debug for VmIndex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("VmIndex")
     }
 }
 

@@ -33,6 +33,7 @@ mod history;
 mod ids;
 mod image;
 mod index;
+mod index_tables;
 mod lan;
 mod level;
 pub mod limits;
@@ -97,7 +98,7 @@ pub use ids::{
 };
 pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
 #[doc(hidden)]
-pub use index::VmIndex;
+pub use index_tables::VmIndex;
 pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};

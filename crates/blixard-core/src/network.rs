@@ -12,7 +12,7 @@ mod reach;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use crate::index::VmSet;
+use crate::index_tables::VmSet;
 use crate::limits::{self, Checked};
 use crate::{
     CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Subnet, Vm, VmDefinition, VmId,

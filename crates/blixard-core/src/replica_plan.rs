@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fit::check_labels;
-use crate::index::VmSet;
+use crate::index_tables::VmSet;
 use crate::{DiskGroup, DiskId, Node, NodeId, Replica, State, VmId};
 
 /// Nodes as the leader sees them, and the space that each has left in MiB.

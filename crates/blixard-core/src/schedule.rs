@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::fit::{Fit, Load, RefusalReason};
-use crate::index::VmSet;
+use crate::index_tables::VmSet;
 use crate::{NodeId, State, Vm, VmId};
 
 /// Verdict of the scheduler on one node for one vm.

@@ -60,8 +60,11 @@ impl State {
 
     /// Forgets the replicas of a removed node, and that it has volumes.
     pub(super) fn remove_storage_of(&mut self, node: NodeId) {
-        let waiting: Vec<VmId> =
-            self.vms_in(crate::index::VmSet::On(None)).filter(|vm| self.awaits_failover(vm)).map(|vm| vm.id).collect();
+        let waiting: Vec<VmId> = self
+            .vms_in(crate::index_tables::VmSet::On(None))
+            .filter(|vm| self.awaits_failover(vm))
+            .map(|vm| vm.id)
+            .collect();
         self.storage.replicas.retain(|_, replicas| {
             replicas.remove(&node);
             !replicas.is_empty()

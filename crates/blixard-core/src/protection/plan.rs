@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::fit::Load;
-use crate::index::VmSet;
+use crate::index_tables::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::{AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, State, UnixMs, Vm, VmId};
 

@@ -25,7 +25,7 @@ const PRIVATE_VMS: u32 = 60_000;
 
 async fn connect(registry: &Path, state: &Path) -> anyhow::Result<Client> {
     let key = UserState::at(state.to_owned()).client_key()?;
-    Ok(Client::open(key, vec![Registry::read(registry)?.address()]).await?)
+    Client::open(key, vec![Registry::read(registry)?.address()]).await
 }
 
 /// Has light members with these numbers join the cluster of the voters, which have the numbers from 1. Never returns.
