@@ -20,6 +20,8 @@ use super::timing::{Activity, Timing};
 
 /// A silence is unusual when it exceeds the longest recent silence of the live leader by this factor.
 const LONGEST_TIMES: u32 = 3;
+/// Shortest time without a leader that may be an outage. No lease is shorter.
+const GAP_MIN: Duration = Duration::from_secs(2);
 /// Longest tolerated silence, for any leader.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Time after which a recorded silence counts for half. After twice this time it counts for a quarter, and so on.
@@ -37,6 +39,10 @@ const SILENT_ELECTIONS: u32 = 6;
 
 #[derive(Debug, Default)]
 struct Silences {
+    /// Last time at which a majority confirmed this node as its leader.
+    confirmed: Option<Instant>,
+    /// Start and end of the last time of [`GAP_MIN`] or more without any leader.
+    gap: Option<(Instant, Instant)>,
     /// Vote of the leader that this voter last followed, and the time at which it was last heard.
     leader: Option<(Vote, Instant)>,
     /// Longest silence, and the time at which it ended.
@@ -72,8 +78,21 @@ impl Silences {
                 self.longest = Some((silence, now));
             }
         }
+        if let Some(last) = self.leader.map(|(_, last)| last).max(self.confirmed).filter(|last| now >= *last + GAP_MIN)
+        {
+            self.gap = Some((last, now));
+        }
         // After a change of leader, the time before the first request is no silence of either leader.
         self.leader = Some((leader, now));
+    }
+
+    fn last_contact(&self, lease: Duration) -> Option<Instant> {
+        let (_, last) = self.leader?;
+        Some(
+            self.gap
+                .filter(|(start, end)| *end > *start + lease && last < *end + lease)
+                .map_or(last, |(start, _)| start),
+        )
     }
 
     /// Longest recorded silence, reduced by its age.
@@ -119,9 +138,13 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the last time at which a leader was heard.
-    pub(super) fn last_heard(&self) -> Option<Instant> {
-        self.silences().leader.map(|(_, last)| last)
+    /// Records that a majority has confirmed this node as its leader. Returns the last time at which another leader was
+    /// heard. A short contact after a gap of more than a lease does not count: at the end of an outage, the old leader
+    /// is often heard just before an election replaces it.
+    pub(super) fn record_confirmed(&self, now: Instant, lease: Duration) -> Option<Instant> {
+        let mut silences = self.silences();
+        silences.confirmed = Some(now);
+        silences.last_contact(lease)
     }
 
     /// Sets the longest silence that any leader is allowed.
@@ -335,5 +358,20 @@ mod tests {
         silences.heard(Vote::new(2, 3), last + 5000 * MS);
         assert_eq!(silences.time_left(timing(), last + 5400 * MS), None);
         assert!(silences.time_left(timing(), last + 5399 * MS).is_some());
+    }
+
+    #[test]
+    fn the_old_leader_at_the_end_of_an_outage_does_not_hide_it() {
+        let (begin, lease) = (Instant::now(), Duration::from_secs(4));
+        let at = |seconds: u64| begin + Duration::from_secs(seconds);
+        let last_contact = |confirmed: Option<u64>, heard: &[u64]| {
+            let mut silences = Silences { confirmed: confirmed.map(at), ..Silences::default() };
+            heard.iter().for_each(|seconds| silences.heard(Vote::new(1, 1), at(*seconds)));
+            silences.last_contact(lease).map(|time| (time - begin).as_secs())
+        };
+        assert_eq!(last_contact(None, &[1, 15, 16]), Some(1));
+        assert_eq!(last_contact(None, &[1, 15, 16, 17, 18, 19]), Some(19), "the contact has lasted for a lease");
+        assert_eq!(last_contact(None, &[1, 4, 5]), Some(5), "the gap was shorter than a lease");
+        assert_eq!(last_contact(Some(14), &[15, 16]), Some(16), "this node has led until then");
     }
 }

@@ -209,8 +209,7 @@ impl Writer {
         // The commit mark may be ahead of the entries in this batch. In that case `load` drops it.
         let committed = self.memory.read().expect("no holder of this lock panics").committed;
         let (start, changes) = (E::now(), Vec::from_iter(batch.iter().map(|request| &request.0)));
-        let started = if self.may_journal.load(Ordering::Relaxed) { self.disk.start_journal() } else { Ok(()) };
-        let result = started.and_then(|()| self.disk.write(&changes, committed));
+        let result = self.disk.write(&changes, committed, self.may_journal.load(Ordering::Relaxed));
         observe(&self.metrics.log_flush_times, E::now().saturating_duration_since(start));
         let entries = changes.iter().filter_map(|change| change.rows()).map(<[_]>::len);
         // A batch of marks alone, such as a vote, contains no entry to count.

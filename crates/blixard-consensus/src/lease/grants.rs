@@ -94,7 +94,8 @@ impl<E: Environment> Grants<E> {
 
     /// Runs a decision of the grantor in a confirmed term. Returns none if a later term has begun.
     fn decide<T>(&self, term: u64, decide: impl FnOnce(&mut Grantor, &blixard_core::State, u64) -> T) -> Option<T> {
-        let heard_ms = self.detector.last_heard().map(|time| self.ms_at(time));
+        let lease = Duration::from_millis(self.usual_length_ms());
+        let heard_ms = self.detector.record_confirmed(E::now(), lease).map(|time| self.ms_at(time));
         self.machine.read(|state| {
             let mut grantor = self.grantor();
             let now_ms = self.ms_at(E::now());

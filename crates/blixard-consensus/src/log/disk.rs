@@ -59,6 +59,8 @@ pub(super) struct Disk {
     journal: Option<Journal>,
     /// Records since the last checkpoint.
     records: Vec<Vec<u8>>,
+    /// True after a failed write. A later one would leave a gap in the log.
+    has_failed: bool,
 }
 
 fn journal_start(db: &Database) -> Result<Option<JournalStart>, Failure> {
@@ -99,7 +101,8 @@ impl Disk {
         journal_bytes: u64,
     ) -> io::Result<(Self, Memory)> {
         let journal_bytes = Some(journal_bytes);
-        let mut disk = Self { db, path, journal_file, journal_bytes, journal: None, records: Vec::new() };
+        let mut disk =
+            Self { db, path, journal_file, journal_bytes, journal: None, records: Vec::new(), has_failed: false };
         let memory = disk.recover().map_err(|error| storage_error(&disk.path, "open the Raft log", error))?;
         Ok((disk, memory))
     }
@@ -115,7 +118,15 @@ impl Disk {
     }
 
     /// Makes changes durable, together with the commit mark.
-    pub(super) fn write(&mut self, changes: &[&Change], committed: Option<LogId>) -> io::Result<()> {
+    pub(super) fn write(&mut self, changes: &[&Change], committed: Option<LogId>, may_journal: bool) -> io::Result<()> {
+        if self.has_failed {
+            return Err(storage_error(&self.path, "write", "an earlier write has failed"));
+        }
+        let started = if may_journal { self.start_journal() } else { Ok(()) };
+        started.and_then(|()| self.store(changes, committed)).inspect_err(|_| self.has_failed = true)
+    }
+
+    fn store(&mut self, changes: &[&Change], committed: Option<LogId>) -> io::Result<()> {
         let rows: Option<Vec<_>> = changes.iter().map(|change| change.rows()).collect();
         if let Some((journal, rows)) = self.journal.as_mut().zip(rows) {
             let record = encode(&(committed, Vec::from_iter(rows.into_iter().flatten())));
@@ -129,7 +140,7 @@ impl Disk {
     }
 
     /// Creates the journal, unless that was done or tried. No earlier release can read the log afterwards.
-    pub(super) fn start_journal(&mut self) -> io::Result<()> {
+    fn start_journal(&mut self) -> io::Result<()> {
         let Some(bytes) = self.journal_bytes.take().filter(|_| self.journal.is_none()) else { return Ok(()) };
         match Journal::create(&*self.journal_file, bytes) {
             Ok(journal) => self.journal = Some(journal),
@@ -140,8 +151,7 @@ impl Disk {
                 return Ok(());
             }
         }
-        let started = self.checkpoint(&[], None).map_err(|error| storage_error(&self.path, "write", error));
-        started.inspect_err(|_| self.journal = None)
+        self.checkpoint(&[], None).map_err(|error| storage_error(&self.path, "write", error))
     }
 
     /// Appends the entries of a recovery and sets the vote, in one transaction.

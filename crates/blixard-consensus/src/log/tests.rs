@@ -6,6 +6,7 @@ use blixard_runtime::damage::Damage;
 use openraft::StorageError;
 use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
+use redb::backends::InMemoryBackend;
 use tempfile::TempDir;
 
 use super::super::machine::Machine;
@@ -123,4 +124,45 @@ async fn entries_in_the_journal_survive_a_restart_and_their_loss_is_reported() {
         assert_eq!(log.read_committed().await.unwrap(), Some(log_id(8)));
         close(log).await;
     }
+}
+
+/// A file whose flushes fail while the flag is set.
+#[derive(Debug, Default)]
+struct FailingFile(InMemoryBackend, Arc<AtomicBool>);
+
+impl StorageBackend for FailingFile {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        if self.1.load(Ordering::Relaxed) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write(offset, data)
+    }
+}
+
+#[test]
+fn a_log_works_without_a_journal_but_ends_when_its_journal_fails() {
+    let results = |failures: [bool; 3]| {
+        let (file, db) = (FailingFile::default(), Database::builder().create_with_backend(InMemoryBackend::new()));
+        let fails = file.1.clone();
+        let (mut disk, _) = Disk::open_with(db.unwrap(), "log".into(), Box::new(file), 64 << 10).unwrap();
+        [0, 1, 2].map(|index| {
+            fails.store(failures[index], Ordering::Relaxed);
+            disk.write(&[&Change::append(&[entry(index as u64, 1)])], None, true).is_ok()
+        })
+    };
+    assert_eq!(results([true, true, true]), [true, true, true]);
+    assert_eq!(results([false, true, false]), [true, false, false]);
 }

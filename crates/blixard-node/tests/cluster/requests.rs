@@ -171,3 +171,25 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
     refused(here, &id(7), "POST /v1/cluster/leave", force).await;
     assert_eq!(client.cluster(false).await.unwrap().nodes.len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_come_in_pages_and_the_digest_can_be_left_out() {
+    let bench = Bench::new();
+    let (_, nodes, client) = bench.cluster(1, &[], 1).await;
+    import(&client, "base", kernel(1, 4096)).await;
+    for name in ["c", "a", "d", "b"] {
+        client.create_vm(&vm(name, "base")).await.unwrap();
+    }
+    let (_transport, connections) = connections(&bench, &nodes).await;
+    for (list, name) in [("vms", "/name"), ("definitions", "/definition/name")] {
+        for (query, expected) in [("", "abcd"), ("limit=3", "abc"), ("limit=3&after=c", "d"), ("after=a1", "bcd")] {
+            let page = done(&connections[0], &id(1), &format!("GET /v1/{list}?{query}"), "").await;
+            let page: Vec<serde_json::Value> = serde_json::from_str(&page).unwrap();
+            let names: String = page.iter().map(|vm| vm.pointer(name).unwrap().as_str().unwrap()).collect();
+            assert_eq!(names, expected, "{list}?{query}");
+        }
+    }
+    assert_eq!(send(&connections[0], &id(1), "GET /v1/vms?limit=0", "").await.0, StatusCode::BAD_REQUEST);
+    assert_ne!(client.cluster(false).await.unwrap().state_digest.0, [0; 32]);
+    assert_eq!(client.cluster_without_digest(false).await.unwrap().state_digest.0, [0; 32]);
+}

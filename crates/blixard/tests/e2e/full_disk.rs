@@ -56,7 +56,9 @@ impl Drop for SmallDisk {
 
 #[test]
 fn full_disk_stops_only_its_own_node_with_a_clear_error() {
-    let mut cluster = Cluster::planned(Plan::fake(3));
+    // The journal of the log has its space already, so a node needs more only for a snapshot.
+    let mut cluster =
+        Cluster::planned(Plan { environment: &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "50")], ..Plan::fake(3) });
     let disks: Vec<SmallDisk> = [1, 3].into_iter().map(|id| SmallDisk::mount(&cluster.data_dir(id))).collect();
     cluster.spawn(1);
     cluster.wait_ready(1);
