@@ -209,17 +209,13 @@ fn flipped_bits_in_the_last_write_are_reported() {
         (snapshots(&cluster) >= before + 2).then_some(())
     });
     eventually("the journal", || fs::metadata(cluster.data_dir(1).join("raft/log.journal")).ok());
-    // A snapshot would move the entry out of the journal.
-    let before = snapshots(&cluster);
-    eventually("the next snapshot", || {
-        cluster.run(1, &["cluster", "token", "create"]).ends_with(0);
-        (snapshots(&cluster) > before).then_some(())
-    });
     grant(&cluster, LAST);
     cluster.kill(&[1]);
     let (data_dir, good) = (cluster.data_dir(1), cluster.env.path("good"));
     copy(&data_dir, &good);
-    for (file, name) in [("raft/log.journal", LAST), ("raft/log.redb", FIRST), ("raft/state.redb", FIRST)] {
+    // The first command has the version of the node, and is always written before the journal exists.
+    let version = env!("CARGO_PKG_VERSION");
+    for (file, name) in [("raft/log.journal", LAST), ("raft/log.redb", version), ("raft/state.redb", FIRST)] {
         let content = fs::read(data_dir.join(file)).unwrap();
         let mut named = (0..content.len()).filter(|at| content[*at..].starts_with(name.as_bytes()));
         let is_reported = named.any(|at| {
