@@ -10,6 +10,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use blixard_core::LeaderContacts;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::Notify;
@@ -86,15 +87,6 @@ impl Silences {
         self.leader = Some((leader, now));
     }
 
-    fn last_contact(&self, lease: Duration) -> Option<Instant> {
-        let (_, last) = self.leader?;
-        Some(
-            self.gap
-                .filter(|(start, end)| *end > *start + lease && last < *end + lease)
-                .map_or(last, |(start, _)| start),
-        )
-    }
-
     /// Longest recorded silence, reduced by its age.
     fn longest_at(&self, now: Instant) -> Duration {
         self.longest.map_or(Duration::ZERO, |(silence, ended)| {
@@ -138,13 +130,15 @@ impl FailureDetector {
         }
     }
 
-    /// Records that a majority has confirmed this node as its leader. Returns the last time at which another leader was
-    /// heard. A short contact after a gap of more than a lease does not count: at the end of an outage, the old leader
-    /// is often heard just before an election replaces it.
-    pub(super) fn record_confirmed(&self, now: Instant, lease: Duration) -> Option<Instant> {
+    /// Records that a majority has confirmed this node as its leader. Returns the times at which other leaders were
+    /// heard, converted by `ms_at`.
+    pub(super) fn record_confirmed(&self, now: Instant, ms_at: impl Fn(Instant) -> u64) -> LeaderContacts {
         let mut silences = self.silences();
         silences.confirmed = Some(now);
-        silences.last_contact(lease)
+        let mut contacts = LeaderContacts::default();
+        contacts.last_ms = silences.leader.map(|(_, last)| ms_at(last));
+        contacts.gap_ms = silences.gap.map(|(start, end)| (ms_at(start), ms_at(end)));
+        contacts
     }
 
     /// Sets the longest silence that any leader is allowed.
@@ -361,17 +355,17 @@ mod tests {
     }
 
     #[test]
-    fn the_old_leader_at_the_end_of_an_outage_does_not_hide_it() {
-        let (begin, lease) = (Instant::now(), Duration::from_secs(4));
+    fn a_gap_is_a_time_in_which_no_node_was_known_to_lead() {
+        let begin = Instant::now();
         let at = |seconds: u64| begin + Duration::from_secs(seconds);
-        let last_contact = |confirmed: Option<u64>, heard: &[u64]| {
-            let mut silences = Silences { confirmed: confirmed.map(at), ..Silences::default() };
-            heard.iter().for_each(|seconds| silences.heard(Vote::new(1, 1), at(*seconds)));
-            silences.last_contact(lease).map(|time| (time - begin).as_secs())
+        let contacts = |confirmed: Option<u64>, heard: &[u64]| {
+            let detector = FailureDetector::default();
+            detector.silences().confirmed = confirmed.map(at);
+            heard.iter().for_each(|seconds| detector.record_leader(Vote::new(1, 1), at(*seconds)));
+            let contacts = detector.record_confirmed(at(20), |time| (time - begin).as_secs());
+            (contacts.last_ms, contacts.gap_ms)
         };
-        assert_eq!(last_contact(None, &[1, 15, 16]), Some(1));
-        assert_eq!(last_contact(None, &[1, 15, 16, 17, 18, 19]), Some(19), "the contact has lasted for a lease");
-        assert_eq!(last_contact(None, &[1, 4, 5]), Some(5), "the gap was shorter than a lease");
-        assert_eq!(last_contact(Some(14), &[15, 16]), Some(16), "this node has led until then");
+        assert_eq!(contacts(None, &[1, 15, 16]), (Some(16), Some((1, 15))));
+        assert_eq!(contacts(Some(14), &[15, 16]), (Some(16), None), "this node has led until then");
     }
 }

@@ -119,7 +119,9 @@ pub use point::{
     Points, RestoreSource, Snapshot, SnapshotName, VmPoints,
 };
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
-pub use protection::{CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, Move, ProtectionGap, lease_ms};
+pub use protection::{
+    CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, LeaderContacts, Move, ProtectionGap, lease_ms,
+};
 pub use reconcile::{Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use rejection::Rejection;

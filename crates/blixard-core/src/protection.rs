@@ -16,7 +16,7 @@ use crate::{
     Availability, AvailabilityChange, NodeId, Placement, PointId, Promotion, Protection, State, UnixMs, Vm, VmId,
 };
 pub use enforcer::{Enforcer, GuardStep};
-pub use grantor::{Grantor, lease_ms};
+pub use grantor::{Grantor, LeaderContacts, lease_ms};
 pub use plan::{CopyAge, Move, ProtectionGap};
 
 /// Order of a node to the guard of a running guest.

@@ -94,12 +94,12 @@ impl<E: Environment> Grants<E> {
 
     /// Runs a decision of the grantor in a confirmed term. Returns none if a later term has begun.
     fn decide<T>(&self, term: u64, decide: impl FnOnce(&mut Grantor, &blixard_core::State, u64) -> T) -> Option<T> {
-        let lease = Duration::from_millis(self.usual_length_ms());
-        let heard_ms = self.detector.record_confirmed(E::now(), lease).map(|time| self.ms_at(time));
+        let heard = self.detector.record_confirmed(E::now(), |time| self.ms_at(time));
         self.machine.read(|state| {
             let mut grantor = self.grantor();
             let now_ms = self.ms_at(E::now());
-            grantor.confirm(term, now_ms, heard_ms, self.usual_length_ms()).then(|| decide(&mut grantor, state, now_ms))
+            let is_current = grantor.confirm(state, term, now_ms, heard, self.usual_length_ms());
+            is_current.then(|| decide(&mut grantor, state, now_ms))
         })
     }
 

@@ -26,6 +26,27 @@ fn wait_ms(length_ms: u64) -> u64 {
     length_ms + length_ms / 4 + 200
 }
 
+/// Times at which a node has heard other leaders.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct LeaderContacts {
+    /// Time of the last request of a leader.
+    pub last_ms: Option<u64>,
+    /// Start and end of the last long time without any leader.
+    pub gap_ms: Option<(u64, u64)>,
+}
+
+impl LeaderContacts {
+    /// Returns the last contact that could have renewed a lease of this length. A short one after a gap does not count:
+    /// at the end of an outage, the old leader is often heard just before an election replaces it.
+    fn last_lasting_ms(self, lease_ms: u64) -> Option<u64> {
+        let last_ms = self.last_ms?;
+        let outage =
+            self.gap_ms.filter(|(start_ms, end_ms)| *end_ms > start_ms + lease_ms && last_ms < end_ms + lease_ms);
+        Some(outage.map_or(last_ms, |(start_ms, _)| start_ms))
+    }
+}
+
 /// What a leader knows about leases beyond the state.
 #[derive(Debug, Default)]
 pub struct Grantor {
@@ -33,8 +54,8 @@ pub struct Grantor {
     nodes: BTreeMap<NodeId, Grants>,
     /// Last time at which a majority has confirmed this node as its leader.
     confirmed_ms: Option<u64>,
-    /// Last time at which that followed a long time without a leader.
-    outage_end_ms: Option<u64>,
+    /// Last time at which that followed a time without a leader that was longer than the node's lease.
+    outage_ends_ms: BTreeMap<NodeId, u64>,
 }
 
 /// Grants to one node in one term and lease epoch.
@@ -43,7 +64,7 @@ struct Grants {
     epoch: u64,
     /// Time at which all grants have certainly ended, also those of earlier leaders.
     ended_ms: u64,
-    /// Time of the last grant.
+    /// Arrival of the last request that was granted. The answer may have waited for a majority during a whole outage.
     granted_ms: Option<u64>,
     /// Time since which the node has had protected VMs without interruption.
     needed_since_ms: Option<u64>,
@@ -97,13 +118,21 @@ impl Grants {
 impl Grantor {
     /// Records that a majority has confirmed this node as the leader of a term. Returns false for an earlier term.
     ///
-    /// `heard_ms` is the last time at which it heard another leader, and `lease_ms` the usual length of a lease.
-    pub fn confirm(&mut self, term: u64, now_ms: u64, heard_ms: Option<u64>, lease_ms: u64) -> bool {
+    /// `usual_ms` is the length that this node would ask for. A lease of another node may be much shorter, because each
+    /// node measures its own distance to the voters.
+    pub fn confirm(&mut self, state: &State, term: u64, now_ms: u64, heard: LeaderContacts, usual_ms: u64) -> bool {
         if term > self.term {
             (self.term, self.nodes) = (term, BTreeMap::new());
         }
-        if self.confirmed_ms.max(heard_ms).is_none_or(|last_ms| now_ms > last_ms + lease_ms) {
-            self.outage_end_ms = Some(now_ms);
+        // No lease is shorter, so most calls look at none.
+        if self.confirmed_ms.is_none_or(|last_ms| now_ms > last_ms + BASE_MS) {
+            self.outage_ends_ms.retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
+            for (node, lease) in &state.availability.leases {
+                let lease_ms = lease.length_ms.min(usual_ms);
+                if self.confirmed_ms.max(heard.last_lasting_ms(lease_ms)).is_none_or(|ms| now_ms > ms + lease_ms) {
+                    self.outage_ends_ms.insert(*node, now_ms);
+                }
+            }
         }
         self.confirmed_ms = Some(now_ms);
         term == self.term
@@ -141,7 +170,7 @@ impl Grantor {
         }
         let length_ms = request.length_ms.min(grants.length_ms(lease));
         grants.ended_ms = grants.ended_ms.max(arrived_ms + wait_ms(length_ms));
-        grants.granted_ms = Some(now_ms);
+        grants.granted_ms = grants.granted_ms.max(Some(arrived_ms));
         Some(length_ms)
     }
 
@@ -150,8 +179,9 @@ impl Grantor {
         let needing: BTreeSet<NodeId> = state.protected_vms().map(|(_, at, _)| at.node).collect();
         self.nodes.retain(|node, _| state.availability.leases.contains_key(node));
 
-        let (mut changes, mut fences, outage_end_ms) = (Vec::new(), Vec::new(), self.outage_end_ms);
+        let (mut changes, mut fences) = (Vec::new(), Vec::new());
         for (&node, lease) in &state.availability.leases {
+            let outage_end_ms = self.outage_ends_ms.get(&node).copied();
             let (grants, epoch) = (self.grants(node, lease, now_ms), lease.epoch);
             grants.needed_since_ms = needing.contains(&node).then(|| grants.needed_since_ms.unwrap_or(now_ms));
             let fence_ms = grants.fence_ms(lease, outage_end_ms);

@@ -1,8 +1,8 @@
 //! Leases, the decisions of guards, and the failover of protected VMs. The simulator runs them together.
 
 use blixard_core::{
-    AvailabilityChange, Change, CopyAge, Enforcer, Grantor, GuardStep, HolderId, LeaseRequest, Move, NodeId, Note,
-    Outcome, Promotion, State, Topic, UnixMs, VmId,
+    AvailabilityChange, Change, CopyAge, Enforcer, Grantor, GuardStep, HolderId, LeaderContacts, LeaseRequest, Move,
+    NodeId, Note, Outcome, Promotion, State, Topic, UnixMs, VmId,
 };
 use proptest::prelude::*;
 
@@ -96,10 +96,16 @@ pub(crate) fn state_after_a_move() -> State {
     world.state
 }
 
+fn heard(last_ms: u64, gap_ms: Option<(u64, u64)>) -> LeaderContacts {
+    let mut contacts = LeaderContacts::default();
+    (contacts.last_ms, contacts.gap_ms) = (Some(last_ms), gap_ms);
+    contacts
+}
+
 /// Returns a leader whose term has begun at 0, and which has granted the lease at 1,000.
 fn leader(world: &World) -> Grantor {
     let mut grantor = Grantor::default();
-    assert!(grantor.confirm(5, 0, Some(0), 3_500));
+    assert!(grantor.confirm(&world.state, 5, 0, heard(0, None), 3_500));
     assert_eq!(grantor.decide(&world.state, 0), (Vec::new(), Some(4_575)));
     assert_eq!(grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (1_000, 1_020)), Some(3_500));
     grantor
@@ -143,10 +149,37 @@ fn a_longer_lease_is_written_before_it_is_granted_and_shortened_after_it_has_end
 
 #[test]
 fn no_node_is_fenced_for_a_minute_after_the_majority_is_back() {
-    let (world, mut grantor) = (World::protected(), Grantor::default());
-    grantor.confirm(6, 100_000, Some(90_000), 3_500);
-    assert_eq!(grantor.decide(&world.state, 100_000), (Vec::new(), Some(160_000)));
-    assert!(!grantor.confirm(5, 100_001, None, 3_500));
+    let world = World::protected();
+    let next_fence = |heard| {
+        let mut grantor = Grantor::default();
+        grantor.confirm(&world.state, 6, 100_000, heard, 3_500);
+        assert!(!grantor.confirm(&world.state, 5, 100_001, heard, 3_500));
+        grantor.decide(&world.state, 100_001).1.unwrap()
+    };
+    assert_eq!(next_fence(heard(90_000, None)), 160_000);
+    assert_eq!(next_fence(heard(99_000, Some((85_000, 98_000)))), 160_000, "the old leader was heard for a moment");
+    assert_eq!(next_fence(heard(99_000, Some((85_000, 95_000)))), 104_576, "the contact has lasted for a lease");
+    assert_eq!(next_fence(heard(99_000, Some((95_000, 98_000)))), 104_576, "the gap was shorter than a lease");
+}
+
+#[test]
+fn an_outage_is_measured_by_the_lease_of_each_node() {
+    // A full link has stretched the timeouts of the leader, and with them the lease that it would ask for.
+    let world = World::protected();
+    let mut grantor = leader(&world);
+    grantor.confirm(&world.state, 5, 15_000, heard(0, None), 30_000);
+    assert_eq!(grantor.decide(&world.state, 15_000), (Vec::new(), Some(75_000)));
+}
+
+#[test]
+fn only_a_request_from_after_an_outage_shows_that_its_node_is_back() {
+    let world = World::protected();
+    let mut grantor = leader(&world);
+    grantor.confirm(&world.state, 5, 15_000, heard(0, None), 3_500);
+    grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (1_500, 15_000));
+    assert_eq!(grantor.decide(&world.state, 15_000), (Vec::new(), Some(75_000)));
+    grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (16_000, 16_010));
+    assert_eq!(grantor.decide(&world.state, 16_010), (Vec::new(), Some(20_575)));
 }
 
 #[test]
