@@ -174,9 +174,14 @@ impl State {
         })
     }
 
+    fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = (DiskId, &Volume)> {
+        let volumes = self.disks_on(node).into_iter().filter_map(|id| Some((id, self.storage.volumes.get(&id)?)));
+        volumes.filter(move |(_, volume)| volume.node == Some(node))
+    }
+
     /// Returns the groups that a node has.
     pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = DiskGroup> {
-        let volumes = self.storage.volumes.iter().filter(move |(_, it)| it.node == Some(node)).map(|(id, _)| *id);
+        let volumes = self.volumes_on(node).map(|(id, _)| id);
         self.vms_on(node).map(|vm| DiskId::of_vm(vm.id)).chain(volumes).filter_map(|id| self.disk_group(id))
     }
 
@@ -229,46 +234,24 @@ impl State {
 
     /// Returns the VMs whose image a node needs for a replica of their disk, or for their move.
     pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        let here = self.storage.replicas.iter().filter(move |(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
+        let here =
+            self.disks_on(node).into_iter().filter(move |it| self.replica(*it, node).is_some_and(Replica::is_wanted));
         let without_disk =
             self.vms_moving_to(node).filter(move |vm| self.replica(DiskId::of_vm(vm.id), node).is_none());
-        here.filter_map(|(disk, _)| self.vms.get(&VmId(disk.0))).chain(without_disk)
-    }
-
-    /// Returns the space that each volume and each replica reserves on the selected nodes, in MiB.
-    pub(crate) fn storage_reservations(
-        &self,
-        is_selected: impl Fn(NodeId) -> bool + Copy,
-    ) -> impl Iterator<Item = (NodeId, u64)> {
-        let size_of = |disk: &DiskId| match self.storage.volumes.get(disk) {
-            Some(volume) => volume.definition.size.0,
-            None => self.vms.get(&VmId(disk.0)).map_or(0, |vm| vm.reserved().disk_mib),
-        };
-        let replicas = self.storage.replicas.iter().flat_map(move |(disk, replicas)| {
-            // The disk itself reserves the space on the node that promotes it.
-            let promotes = move |node| self.storage.promotions.get(disk).is_some_and(|it| it.node == node);
-            let counted =
-                replicas.iter().filter(move |(node, it)| is_selected(**node) && it.is_wanted() && !promotes(**node));
-            counted.map(move |(node, _)| (*node, size_of(disk)))
-        });
-        self.storage
-            .volumes
-            .values()
-            .filter_map(move |volume| Some((volume.node.filter(|node| is_selected(*node))?, volume.definition.size.0)))
-            .chain(replicas)
+        here.filter_map(|disk| self.vms.get(&VmId(disk.0))).chain(without_disk)
     }
 
     /// Returns all work that a node has with volumes and replicas.
     pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskDuty> {
         let mut duties = BTreeSet::new();
-        for (id, volume) in self.storage.volumes.iter().filter(|(_, volume)| volume.node == Some(me)) {
+        for (id, volume) in self.volumes_on(me) {
             let has_source =
                 volume.source.is_none_or(|id| self.images.get(&id).is_some_and(|it| it.holders.contains(&me)));
-            duties.extend((!volume.is_made && has_source).then_some(DiskDuty::Create(*id)));
-            duties.extend(volume.vm.filter(|_| self.is_detaching(volume)).map(|vm| DiskDuty::Release(*id, vm)));
+            duties.extend((!volume.is_made && has_source).then_some(DiskDuty::Create(id)));
+            duties.extend(volume.vm.filter(|_| self.is_detaching(volume)).map(|vm| DiskDuty::Release(id, vm)));
         }
 
-        for (disk, replicas) in &self.storage.replicas {
+        for (disk, replicas) in self.disks_on(me).iter().filter_map(|disk| self.storage.replicas.get_key_value(disk)) {
             let (group, own) = (self.group_id_of(*disk), replicas.get(&me));
             let node = match self.storage.volumes.get(disk) {
                 Some(volume) => volume.node,

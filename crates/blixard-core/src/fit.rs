@@ -200,12 +200,7 @@ impl State {
     /// Returns the sum of the resources that the VMs, volumes and replicas on a node take, with those that move there.
     pub fn used_on(&self, node: NodeId) -> Resources {
         let arriving = self.vms_moving_to(node).map(|vm| Resources { disk_mib: 0, ..vm.reserved() });
-        arriving.fold(self.reserved_on(node).plus(self.storage_on(node)), Resources::plus)
-    }
-
-    fn storage_on(&self, node: NodeId) -> Resources {
-        let here = self.storage_reservations(move |on| on == node);
-        disk(here.fold(0, |sum, (_, mib)| sum.saturating_add(mib)))
+        arriving.fold(self.reserved_on(node).plus(disk(self.storage_mib_on(node))), Resources::plus)
     }
 
     /// Returns the size of a VM's volumes that a node would have to make or fetch, in MiB.
@@ -241,9 +236,7 @@ impl State {
         for (vm, to) in self.moves.arrivals().filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to))) {
             loads.entry(to).and_modify(|load| load.add_moving(self, vm, 0));
         }
-        for (node, mib) in self.storage_reservations(|_| true) {
-            loads.entry(node).and_modify(|load| load.add_disk(mib));
-        }
+        loads.iter_mut().for_each(|(node, load)| load.add_disk(self.storage_mib_on(*node)));
         loads
     }
 
@@ -263,7 +256,7 @@ impl State {
 
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
         let mut load = self.load_of_vms(node);
-        load.used = load.used.plus(self.storage_on(node));
+        load.used = load.used.plus(disk(self.storage_mib_on(node)));
         self.vms_moving_to(node).for_each(|arriving| load.add_moving(self, arriving, 0));
         load
     }

@@ -1,4 +1,4 @@
-//! An index of the VMs, so that frequent commands and loops do not look at all of them.
+//! An index of the VMs, volumes and replicas, so that frequent commands and loops do not look at all of them.
 //!
 //! The fields of [`State`] are public, and a program that changes them cannot update an index. So a state has one only
 //! after [`State::build_index`], and a clone has none. Each query gives the same result with and without it.
@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::index_tables::{Tables, VmIndex, VmSet};
-use crate::{NodeId, Resources, State, Vm, VmDefinition, VmId, VmName};
+use crate::{DiskId, NodeId, Replica, Resources, State, Vm, VmDefinition, VmId, VmName};
 
 fn node_of(vm: &Vm) -> Option<NodeId> {
     vm.placement.map(|placement| placement.node)
@@ -42,7 +42,25 @@ impl Tables {
     fn of(state: &State) -> Self {
         let mut tables = Self::default();
         state.vms.values().for_each(|vm| tables.add(state, vm));
+        state.stored_disks().for_each(|disk| tables.update_disk(state, disk));
         tables
+    }
+
+    fn update_disk(&mut self, state: &State, disk: DiskId) {
+        for (node, mib) in self.entered_disks.remove(&disk).unwrap_or_default() {
+            let (disks, sum) = self.disks.entry(node).or_default();
+            disks.remove(&disk);
+            *sum = sum.saturating_sub(mib);
+            if disks.is_empty() && *sum == 0 {
+                self.disks.remove(&node);
+            }
+        }
+        for (node, mib) in state.nodes_of_disk(disk) {
+            self.entered_disks.entry(disk).or_default().push((node, mib));
+            let (disks, sum) = self.disks.entry(node).or_default();
+            disks.insert(disk);
+            *sum = sum.saturating_add(mib);
+        }
     }
 
     fn add(&mut self, state: &State, vm: &Vm) {
@@ -82,7 +100,67 @@ impl State {
         let Some(mut tables) = self.index.0.take() else { return };
         tables.remove(id);
         self.vms.get(&id).into_iter().for_each(|vm| tables.add(self, vm));
+        tables.update_disk(self, DiskId::of_vm(id));
         self.index.0 = Some(tables);
+    }
+
+    /// Updates the index after a change of a volume's node or size, or of the replicas or the promotion of a disk.
+    pub(crate) fn reindex_disk(&mut self, disk: DiskId) {
+        let Some(mut tables) = self.index.0.take() else { return };
+        tables.update_disk(self, disk);
+        self.index.0 = Some(tables);
+    }
+
+    /// Returns all volumes, and all other disks with replicas.
+    pub(crate) fn stored_disks(&self) -> impl Iterator<Item = DiskId> {
+        let (volumes, replicas) = (&self.storage.volumes, &self.storage.replicas);
+        volumes.keys().chain(replicas.keys().filter(|disk| !volumes.contains_key(disk))).copied()
+    }
+
+    /// Returns the nodes that have one of those disks or a replica of it, with the MiB that it reserves there. A VM
+    /// reserves its own disk itself.
+    fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = (NodeId, u64)> {
+        let (replicas, vm) = (self.storage.replicas.get(&disk), self.vms.get(&VmId(disk.0)));
+        let (own, mib) = match self.storage.volumes.get(&disk) {
+            Some(volume) => (volume.node.map(|node| (node, volume.definition.size.0)), volume.definition.size.0),
+            None => {
+                (replicas.and(vm).and_then(node_of).map(|node| (node, 0)), vm.map_or(0, |vm| vm.reserved().disk_mib))
+            }
+        };
+        // The disk itself reserves the space on the node that promotes it.
+        let promoter = self.storage.promotions.get(&disk).map(|promotion| promotion.node);
+        let reserved = move |(node, replica): (&NodeId, &Replica)| {
+            (*node, if replica.is_wanted() && Some(*node) != promoter { mib } else { 0 })
+        };
+        own.into_iter().chain(replicas.into_iter().flatten().map(reserved))
+    }
+
+    /// Returns the volumes and replicated disks that a node has, or has a replica of.
+    pub(crate) fn disks_on(&self, node: NodeId) -> BTreeSet<DiskId> {
+        match &self.index.0 {
+            Some(tables) => tables.disks.get(&node).map(|(disks, _)| disks.clone()).unwrap_or_default(),
+            None => self.stored_disks().filter(|disk| self.nodes_of_disk(*disk).any(|(on, _)| on == node)).collect(),
+        }
+    }
+
+    /// Returns the space that volumes and replicas reserve on a node, in MiB.
+    pub(crate) fn storage_mib_on(&self, node: NodeId) -> u64 {
+        match &self.index.0 {
+            Some(tables) => tables.disks.get(&node).map_or(0, |(_, mib)| *mib),
+            None => {
+                let all = self.stored_disks().flat_map(|disk| self.nodes_of_disk(disk));
+                all.filter(|(on, _)| *on == node).fold(0, |sum, (_, mib)| sum.saturating_add(mib))
+            }
+        }
+    }
+
+    /// Returns the number of VMs and disks that the plans for replicas and protections look at.
+    pub fn count_replicated(&self) -> usize {
+        let vms = match &self.index.0 {
+            Some(tables) => tables.sets.get(&VmSet::Replicated).map_or(0, BTreeSet::len),
+            None => self.vms_in(VmSet::Replicated).count(),
+        };
+        vms.max(self.storage.replicas.len()) + self.storage.volumes.len()
     }
 
     pub(crate) fn check_index(&self) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::{NodeId, Resources, VmId, VmName};
+use crate::{DiskId, NodeId, Resources, VmId, VmName};
 
 /// Set of VMs that the index lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +35,10 @@ pub(crate) struct Tables {
     pub(crate) sets: BTreeMap<VmSet, BTreeSet<VmId>>,
     /// Sums for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.
     pub(crate) reserved: BTreeMap<Option<NodeId>, Resources>,
+    /// Nodes with which each volume or replicated disk was entered, and the MiB that it reserves there.
+    pub(crate) entered_disks: BTreeMap<DiskId, Vec<(NodeId, u64)>>,
+    /// Those disks by node, with the sum of their MiB.
+    pub(crate) disks: BTreeMap<NodeId, (BTreeSet<DiskId>, u64)>,
 }
 
 impl Clone for VmIndex {

@@ -92,7 +92,7 @@ impl State {
             .map_err(|obstacle| refusal(format!("node {to}: {}", obstacle.reason)))?;
 
         for disk in self.disk_group(DiskId::of_vm(id)).into_iter().flat_map(|group| group.disks) {
-            self.storage.replicas.entry(disk.id).or_default().entry(to).or_insert(Replica::Copying);
+            self.add_replica(disk.id, to, Replica::Copying);
         }
         if self.availability.protections.contains_key(&id) {
             self.add_lease(to);
@@ -172,7 +172,7 @@ impl State {
         for disk in disks {
             self.begin_promotion(*disk, Promotion::new(migration.id, migration.to));
             // The leader drops these replicas, if others are enough, once the new node has promoted its own.
-            self.storage.replicas.entry(*disk).or_default().insert(migration.from.node, Replica::Whole);
+            self.set_replica(*disk, migration.from.node, Replica::Whole);
         }
         self.moves.active.remove(&id);
         self.place_anew(id, migration.to);

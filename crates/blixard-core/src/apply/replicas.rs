@@ -18,10 +18,21 @@ impl State {
         self.storage.replicas.get_mut(&disk)?.get_mut(&node).filter(|replica| replica.is_wanted())
     }
 
+    /// Gives a node a replica in this state, unless it has one.
+    pub(super) fn add_replica(&mut self, disk: DiskId, node: NodeId, replica: Replica) {
+        self.set_replica(disk, node, self.replica(disk, node).unwrap_or(replica));
+    }
+
+    pub(super) fn set_replica(&mut self, disk: DiskId, node: NodeId, replica: Replica) {
+        self.storage.replicas.entry(disk).or_default().insert(node, replica);
+        self.reindex_disk(disk);
+    }
+
     pub(super) fn forget_replica(&mut self, disk: DiskId, node: NodeId) {
         if self.storage.replicas.get_mut(&disk).is_some_and(|all| all.remove(&node).is_some() && all.is_empty()) {
             self.storage.replicas.remove(&disk);
         }
+        self.reindex_disk(disk);
     }
 
     pub(super) fn set_replicas(&mut self, id: DiskId, nodes: &BTreeSet<NodeId>) -> Outcome {
@@ -44,9 +55,8 @@ impl State {
             for node in existing.keys().filter(|node| !nodes.contains(node)) {
                 self.replica_mut(disk.id, *node).into_iter().for_each(|replica| *replica = Replica::Dropped);
             }
-            for node in nodes {
-                self.storage.replicas.entry(disk.id).or_default().entry(*node).or_insert(Replica::Copying);
-            }
+            self.reindex_disk(disk.id);
+            nodes.iter().for_each(|node| self.add_replica(disk.id, *node, Replica::Copying));
         }
         Ok(Answer::Done)
     }
@@ -56,6 +66,7 @@ impl State {
         self.storage.promotions.remove(&disk);
         let replicas = self.storage.replicas.get_mut(&disk).into_iter().flat_map(|replicas| replicas.values_mut());
         replicas.filter(|replica| replica.is_wanted()).for_each(|replica| *replica = Replica::Dropped);
+        self.reindex_disk(disk);
     }
 
     /// Forgets the replicas of a removed node, and that it has volumes.
@@ -65,6 +76,7 @@ impl State {
             .filter(|vm| self.awaits_failover(vm))
             .map(|vm| vm.id)
             .collect();
+        let disks = self.disks_on(node);
         self.storage.replicas.retain(|_, replicas| {
             replicas.remove(&node);
             !replicas.is_empty()
@@ -76,6 +88,7 @@ impl State {
             .values_mut()
             .filter(|volume| volume.node == Some(node))
             .for_each(|volume| volume.node = None);
+        disks.into_iter().for_each(|disk| self.reindex_disk(disk));
         for vm in waiting {
             if !self.has_whole_replica(DiskId::of_vm(vm)) {
                 self.forget_own_disk(vm);
@@ -197,6 +210,7 @@ impl State {
     pub(super) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
         self.storage.promotions.insert(disk, promotion);
         self.storage.volumes.entry(disk).and_modify(|volume| volume.node = Some(promotion.node));
+        self.reindex_disk(disk);
     }
 
     fn end_promotion(&mut self, promotion: Promotion, snapshots: &[PointId], login: Option<PointLogin>) -> Checked {

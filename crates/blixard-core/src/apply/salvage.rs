@@ -42,7 +42,7 @@ impl State {
                 None if disk != DiskId::of_vm(vm) => Replica::Dropped,
                 _ => Replica::Copying,
             };
-            self.storage.replicas.entry(disk).or_default().entry(node).or_insert(replica);
+            self.add_replica(disk, node, replica);
         }
         Ok(Answer::Done)
     }

@@ -55,6 +55,7 @@ impl State {
             Some(volume) => volume.definition = stored,
             None => self.add_volume(id, stored, definition.name.clone(), self.source_of(definition)?, at),
         }
+        self.reindex_disk(id);
         Ok(Answer::Done)
     }
 
@@ -102,7 +103,7 @@ impl State {
     /// Orders a node to delete the file of a volume.
     fn retire(&mut self, id: DiskId, node: Option<NodeId>) {
         if let Some(node) = node {
-            self.storage.replicas.entry(id).or_default().insert(node, Replica::Retired);
+            self.set_replica(id, node, Replica::Retired);
         }
     }
 
@@ -164,6 +165,7 @@ impl State {
                 volume.node = node;
             }
             self.storage.by_vm.entry(id).or_default().insert(disk);
+            self.reindex_disk(disk);
         }
     }
 
@@ -259,6 +261,7 @@ impl State {
         Ok(names)
     }
 
+    /// Removes volumes that no VM has got yet, so that no node has them.
     pub(super) fn remove_new_volumes(&mut self, names: &[VolumeName]) {
         self.storage.volumes.retain(|_, volume| !names.contains(&volume.definition.name));
     }

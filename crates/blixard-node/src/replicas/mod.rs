@@ -156,8 +156,7 @@ impl Replicas {
             for duty in duties {
                 running.entry(duty).or_insert_with(|| tasks::spawn_tied(self.clone().carry_out(duty)));
             }
-            // An entry that belongs to another node costs little.
-            tasks::pause(LOOK_WAIT_MIN, self.inner.raft.read(|state| state.storage.replicas.len()) / 20).await;
+            tasks::pause(LOOK_WAIT_MIN, running.len()).await;
             applied.changed().await;
         }
     }
