@@ -20,6 +20,11 @@ use openraft::{AsyncRuntime, BasicNode, EntryPayload, OptionalSend, RaftTypeConf
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
+/// Number of members above which a cluster is large.
+pub(super) const LARGE_MEMBERS: usize = 64;
+/// Pause between two sends of entries in a large cluster, for each of its members. This allows 1,000 sends a second.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
+
 /// Error: a deadline has passed.
 #[derive(Debug)]
 pub struct Elapsed;
@@ -72,6 +77,11 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
     /// Returns the time that passes while openraft's clock advances by `time`.
     fn stretched(time: Duration) -> Duration {
         time
+    }
+
+    /// Returns the pause of a leader after each send to a learner, if a cluster with this many members needs one.
+    fn learner_pause(members: usize) -> Option<Duration> {
+        (members > LARGE_MEMBERS).then(|| PAUSE_PER_MEMBER * members as u32)
     }
 
     /// Returns the time limit for an answer that would have the limit `time` on a LAN.

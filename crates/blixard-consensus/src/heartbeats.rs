@@ -16,11 +16,6 @@ use super::environment::{Environment, Group, LogId, Vote};
 /// Longest time between two equal heartbeats to a member that does not vote.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(500);
 
-/// Number of members above which a cluster is large.
-pub(super) const LARGE_MEMBERS: usize = 64;
-/// Pause between two sends of entries in a large cluster, for each of its members. This allows 1,000 sends a second.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
-
 /// Rate at which the leader of a large cluster sends entries to all learners together. A burst of writes would
 /// otherwise delay the heartbeats to the voters, and end the leadership.
 const LEARNERS_BYTES_PER_S: f64 = (64 << 20) as f64;
@@ -36,16 +31,16 @@ struct Known {
     /// Voters of the last membership that this node proposed as leader. They may vote before this node learns that
     /// the change is committed.
     proposed: BTreeSet<u64>,
-    /// Number of voters and learners.
-    members: usize,
+    /// Pause after each send to a learner, in a large cluster.
+    pause: Option<Duration>,
     /// Time until which the rate for the learners is used up.
     busy_until: Option<Instant>,
 }
 
 impl Voters {
-    pub(super) fn set_current(&self, voters: impl Iterator<Item = u64>, members: usize) {
+    pub(super) fn set_current(&self, voters: impl Iterator<Item = u64>, pause: Option<Duration>) {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        (known.now, known.members) = (voters.collect(), members);
+        (known.now, known.pause) = (voters.collect(), pause);
     }
 
     /// Records the voters that this node is about to propose. From this call on, each heartbeat to them is sent: a
@@ -56,8 +51,8 @@ impl Voters {
 
     /// Returns the pause after each send to a node, if it is a learner of a large cluster.
     pub(super) fn pause_for(&self, node: u64) -> Option<Duration> {
-        let members = self.0.read().unwrap_or_else(PoisonError::into_inner).members;
-        (members > LARGE_MEMBERS && self.excludes(node)).then(|| PAUSE_PER_MEMBER * members as u32)
+        let pause = self.0.read().unwrap_or_else(PoisonError::into_inner).pause;
+        pause.filter(|_| self.excludes(node))
     }
 
     fn excludes(&self, node: u64) -> bool {
@@ -165,18 +160,18 @@ mod tests {
         };
         let is_skipped = |committed| is_skipped_at(committed, begin);
         assert!(!is_skipped(7) && !is_skipped(7), "a heartbeat is skipped although no voters are known");
-        voters.set_current([1, 2, 3].into_iter(), 4);
+        voters.set_current([1, 2, 3].into_iter(), Real::learner_pause(4));
         assert!(
             is_skipped(7) && !is_skipped(8) && is_skipped(8),
             "a changed heartbeat is skipped, or an unchanged one is not"
         );
-        voters.set_current([1, 2, 4].into_iter(), 4);
+        voters.set_current([1, 2, 4].into_iter(), Real::learner_pause(4));
         assert!(!is_skipped(8), "a heartbeat to a voter is skipped");
-        voters.set_current([1, 2, 3].into_iter(), 4);
+        voters.set_current([1, 2, 3].into_iter(), Real::learner_pause(4));
         assert!(is_skipped(8));
         assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "an unchanged heartbeat is not repeated");
         assert_eq!(heartbeats.pause(), None);
-        voters.set_current([1, 2, 3].into_iter(), 1000);
+        voters.set_current([1, 2, 3].into_iter(), Real::learner_pause(1000));
 
         assert_eq!(heartbeats.pause(), Some(Duration::from_secs(1)));
         voters.set_proposed(&BTreeSet::from([1, 2, 3, 4]));
@@ -194,7 +189,7 @@ mod tests {
     #[test]
     fn unanswered_heartbeats_are_not_skipped() {
         let voters = Voters::default();
-        voters.set_current([1].into_iter(), 4);
+        voters.set_current([1].into_iter(), Real::learner_pause(4));
         let heartbeats = Heartbeats::to(4, voters);
         let request = AppendEntriesRequest::<Group<Real>> {
             vote: Vote::new(1, 1),

@@ -22,8 +22,7 @@ use openraft::async_runtime::{Select4, WatchReceiver};
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 
-use super::environment::Environment;
-use super::heartbeats::LARGE_MEMBERS;
+use super::environment::{Environment, LARGE_MEMBERS};
 use super::link::Link;
 use super::machine::OpenRaft;
 

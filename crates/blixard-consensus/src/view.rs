@@ -252,7 +252,7 @@ pub(super) fn monitor<E: Environment>(
         while seen.changed().await.is_ok() {
             let now = seen.borrow_watched();
             let membership = now.membership_config.membership();
-            voters.set_current(membership.voter_ids(), membership.nodes().count());
+            voters.set_current(membership.voter_ids(), E::learner_pause(membership.nodes().count()));
             // Each generation counts its elections from zero.
             let new_term = now.vote.leader_id.term;
             let before = if Generation::of(new_term) == Generation::of(term) { elections(term) } else { 0 };

@@ -290,6 +290,11 @@ impl Environment for Simulated {
         runtime::sleep(time)
     }
 
+    /// Five members stand for a thousand.
+    fn learner_pause(members: usize) -> Option<Duration> {
+        (members >= 5).then_some(Duration::from_secs(1))
+    }
+
     /// Does the work at once, then waits as long as the disk needs for it.
     async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let process = current();

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use blixard_core::{HEALTHY_WITHIN_MS, NodeId, STEADY_AFTER_MS};
 
+use super::vm_plan::VmPlanner;
 use crate::GroupView;
-use crate::heartbeats::LARGE_MEMBERS;
+use crate::environment::LARGE_MEMBERS;
 
 /// Time between two additions of learners to a large group, for each learner that it has.
 const ADD_PAUSE_PER_LEARNER: Duration = Duration::from_millis(10);
@@ -22,8 +23,7 @@ pub(super) struct LeaderTerm {
     answering: BTreeMap<NodeId, Instant>,
     /// Time at which this leader last added learners.
     added_learners: Option<Instant>,
-    /// Facts of the last round, if they led to no decision about VMs.
-    pub(super) settled: Option<super::VmFacts>,
+    pub(super) planner: VmPlanner,
 }
 
 impl LeaderTerm {
@@ -34,7 +34,7 @@ impl LeaderTerm {
             others: BTreeMap::new(),
             answering: BTreeMap::new(),
             added_learners: None,
-            settled: None,
+            planner: VmPlanner::default(),
         }
     }
 

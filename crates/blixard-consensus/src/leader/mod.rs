@@ -22,11 +22,11 @@ use blixard_runtime::trace;
 use futures::future::{TryJoinAll, try_join_all};
 use tracing::{Instrument, info_span};
 
-use crate::heartbeats::LARGE_MEMBERS;
+use crate::environment::LARGE_MEMBERS;
 use crate::{Environment, GroupView, Raft};
 pub use handover::prefer_nearest_leader;
 use leader_term::LeaderTerm;
-use vm_plan::{VmFacts, VmPlan};
+use vm_plan::VmFacts;
 
 /// Maximum wait between two rounds of the leader. Nodes that have stopped answering are noticed only in a round.
 const TICK: Duration = Duration::from_millis(250);
@@ -141,7 +141,7 @@ async fn run_round<E: Environment>(
     now: Instant,
 ) -> anyhow::Result<()> {
     let leader_ms = leader_term.age_ms(now);
-    let (step, placements, copies, ahead, mut notes) = raft.read_with_index(|state, index| {
+    let (step, placements, copies, ahead, mut notes, facts) = raft.read_with_index(|state, index| {
         let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
         let raft_view = raft_view(view, leader_term, now);
         let (open, set_aside) = (schedulable_nodes(view, &members, leader_ms), state.nodes_set_aside(E::wall_clock()));
@@ -156,13 +156,11 @@ async fn run_round<E: Environment>(
         let copies = state.plan_copies(&present);
 
         let facts = VmFacts { index, voters: view.voters.len(), open, set_aside, present };
-        let plan = if leader_term.settled.as_ref() == Some(&facts) { VmPlan::default() } else { facts.plan(state) };
-        leader_term.settled = plan.is_empty().then_some(facts);
-        let VmPlan { placements, protections, replicas } = plan;
-        let ahead: Vec<Change> =
-            protections.into_iter().chain(drains).chain(ends).chain(begins).chain(replicas).collect();
-        (state.plan_membership(&raft_view), placements, copies, ahead, notes)
+        let placements = leader_term.planner.placements(&facts, state);
+        let ahead: Vec<Change> = drains.into_iter().chain(ends).chain(begins).collect();
+        (state.plan_membership(&raft_view), placements, copies, ahead, notes, facts)
     });
+    let replication = leader_term.planner.replication(facts, raft).await.context("plan replicas")?;
     let placements = placements.into_iter().map(|(id, node, epoch)| {
         let place = || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0);
         let span = trace::under(raft.trace_of(id), place);
@@ -171,7 +169,9 @@ async fn run_round<E: Environment>(
     write_all(placements).await?;
     let copies = copies.into_iter().map(|(image, node)| Change::WantCopy { image, node });
     write_all(copies.map(|change| propose(raft, view.node, change))).await?;
-    write_all(ahead.into_iter().map(|change| propose(raft, view.node, change))).await?;
+    let [replication, ahead] =
+        [replication, ahead].map(|changes| write_all(changes.into_iter().map(|it| propose(raft, view.node, it))));
+    futures::future::try_join(replication, ahead).await?;
     if raft.is_joint() {
         // The change from the old voters to the new ones is not complete. A later round records the final voters.
         notes.retain(|note| !matches!(note, Note::Voters(_)));

@@ -1,13 +1,22 @@
 //! The decisions of the leader that look at many VMs. They depend on no clock, so equal facts give an equal plan.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::time::{Duration, Instant};
 
 use blixard_core::{Change, NodeId, State, VmId};
 
 use super::WRITES_MAX;
+use crate::{Environment, Raft};
 
-/// Everything that a [`VmPlan`] depends on.
-#[derive(Debug, PartialEq, Eq)]
+/// Most replicated VMs and disks that each round looks at. A look at more could delay heartbeats, so it runs on another
+/// thread. Writes wait for it, so a pause follows.
+const REPLICATED_AT_ONCE_MAX: usize = 1000;
+/// That pause, for each VM or disk.
+const PAUSE_PER_REPLICATED: Duration = Duration::from_micros(30);
+
+/// Everything that the plans depend on.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VmFacts {
     /// Index of the last applied entry, which stands for the state.
     pub(super) index: u64,
@@ -19,30 +28,55 @@ pub(super) struct VmFacts {
     pub(super) present: BTreeSet<NodeId>,
 }
 
-/// The decisions.
+/// Makes the plans of one term, and skips those that would be empty again.
 #[derive(Debug, Default)]
-pub(super) struct VmPlan {
-    pub(super) placements: Vec<(VmId, NodeId, u64)>,
-    pub(super) protections: Vec<Change>,
-    pub(super) replicas: Vec<Change>,
+pub(super) struct VmPlanner {
+    /// Facts of the last plan of each kind, if it was empty.
+    all_placed: Option<VmFacts>,
+    all_replicated: Option<VmFacts>,
+    replicas_due: Option<Instant>,
 }
 
-impl VmPlan {
-    pub(super) fn is_empty(&self) -> bool {
-        self.placements.is_empty() && self.protections.is_empty() && self.replicas.is_empty()
+impl VmPlanner {
+    pub(super) fn placements(&mut self, facts: &VmFacts, state: &State) -> Vec<(VmId, NodeId, u64)> {
+        if self.all_placed.as_ref() == Some(facts) {
+            return Vec::new();
+        }
+        let placements = facts.on_steady_nodes(|open| state.placements(open).take(WRITES_MAX).collect());
+        self.all_placed = placements.is_empty().then(|| facts.clone());
+        placements
+    }
+
+    /// Returns the changes of protections, and then those of replicas.
+    pub(super) async fn replication<E: Environment>(
+        &mut self,
+        facts: VmFacts,
+        raft: &Raft<E>,
+    ) -> io::Result<Vec<Change>> {
+        if self.all_replicated.as_ref() == Some(&facts) || self.replicas_due.is_some_and(|due| E::now() < due) {
+            return Ok(Vec::new());
+        }
+        let plan = move |state: &State, _| {
+            let protections = state.plan_protections(facts.voters).into_iter().map(Change::Availability);
+            let replicas = facts.on_steady_nodes(|open| state.plan_replicas(&facts.present, open)).into_iter();
+            let replicas = replicas.map(|(group, nodes)| Change::SetReplicas { group, nodes });
+            (protections.chain(replicas).collect::<Vec<_>>(), facts)
+        };
+
+        let (changes, facts) = match raft.read(State::count_replicated) {
+            ..=REPLICATED_AT_ONCE_MAX => raft.read_with_index(plan),
+            count => {
+                let planned = raft.read_slowly(plan).await?;
+                self.replicas_due = Some(E::now() + PAUSE_PER_REPLICATED * u32::try_from(count).unwrap_or(u32::MAX));
+                planned
+            }
+        };
+        self.all_replicated = changes.is_empty().then_some(facts);
+        Ok(changes)
     }
 }
 
 impl VmFacts {
-    pub(super) fn plan(&self, state: &State) -> VmPlan {
-        let replicas = self.on_steady_nodes(|open| state.plan_replicas(&self.present, open));
-        VmPlan {
-            placements: self.on_steady_nodes(|open| state.placements(open).take(WRITES_MAX).collect()),
-            protections: state.plan_protections(self.voters).into_iter().map(Change::Availability).collect(),
-            replicas: replicas.into_iter().map(|(group, nodes)| Change::SetReplicas { group, nodes }).collect(),
-        }
-    }
-
     /// Plans with the open nodes that are not set aside. The others get what is left in a later round.
     fn on_steady_nodes<T>(&self, plan: impl Fn(&BTreeSet<NodeId>) -> Vec<T>) -> Vec<T> {
         let Some(open) = &self.open else { return Vec::new() };

@@ -2,7 +2,9 @@
 //!
 //! openraft asks for a heartbeat at each of its intervals, and drops it after as long. A busy leader would get no answer
 //! in time, and would send ever more. So a task sends each heartbeat, and a later call picks its answer up. Calls in
-//! between return nothing, because each answer costs openraft a search through all members.
+//! between return nothing until openraft drops them, because each answer costs it a search through all members.
+//!
+//! A request of openraft's replication may look like a heartbeat. That call has no time limit, so each has to end.
 
 use std::time::{Duration, Instant};
 
@@ -31,26 +33,23 @@ pub(super) struct PacedHeartbeat<E: Environment> {
 }
 
 impl<E: Environment> Peer<E> {
-    /// Sends a heartbeat if one is due. Returns when the answer to the last one has arrived, and otherwise never.
+    /// Returns the answer to the last heartbeat, or sends one when it is due.
     pub(super) async fn paced_heartbeat(
         &mut self,
         request: AppendEntriesRequest<Group<E>>,
         pause: Duration,
     ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
-        let (known, now) = (request.prev_log_id, E::now());
-        if self.paced.awaited.is_none() && self.paced.sent_at.is_none_or(|at| now >= at + pause.max(REPEAT_EVERY)) {
-            let (link, heartbeats, paced) = (self.link.clone(), self.heartbeats.clone(), PacedHeartbeat::default());
-            let mut sender = Self { link, endpoint: self.endpoint, stream: self.stream.take(), heartbeats, paced };
-            let (done, answer) = oneshot::channel();
-            self.paced = PacedHeartbeat { sent_at: Some(now), awaited: Some((known, answer)) };
-            E::spawn(async move {
-                let answer = sender.call(Request::Append(request), Bytes::new(), E::answer_timeout(TIMEOUT)).await;
-                // The member may have been removed meanwhile.
-                let _ = done.send((answer, sender.stream));
-            });
-        }
+        let known = request.prev_log_id;
+        loop {
+            let Some((named, answer)) = &mut self.paced.awaited else {
+                let waited = self.paced.sent_at.map_or(Duration::MAX, |at| E::now().saturating_duration_since(at));
+                if let Some(wait) = pause.max(REPEAT_EVERY).checked_sub(waited) {
+                    E::sleep(wait).await;
+                }
+                self.send_paced(request.clone());
+                continue;
+            };
 
-        if let Some((named, answer)) = &mut self.paced.awaited {
             let (named, answered) = (*named, answer.await);
             self.paced.awaited = None;
             if let Ok((answer, stream)) = answered {
@@ -62,7 +61,18 @@ impl<E: Environment> Peer<E> {
                 }
             }
         }
-        std::future::pending().await
+    }
+
+    fn send_paced(&mut self, request: AppendEntriesRequest<Group<E>>) {
+        let (link, heartbeats, paced) = (self.link.clone(), self.heartbeats.clone(), PacedHeartbeat::default());
+        let mut sender = Self { link, endpoint: self.endpoint, stream: self.stream.take(), heartbeats, paced };
+        let (done, answer) = oneshot::channel();
+        self.paced = PacedHeartbeat { sent_at: Some(E::now()), awaited: Some((request.prev_log_id, answer)) };
+        E::spawn(async move {
+            let answer = sender.call(Request::Append(request), Bytes::new(), E::answer_timeout(TIMEOUT)).await;
+            // The member may have been removed meanwhile.
+            let _ = done.send((answer, sender.stream));
+        });
     }
 }
 
@@ -115,5 +125,8 @@ mod tests {
         assert!(matches!(peer.paced_heartbeat(request(), pause).await, Ok(Ok(None))));
         assert!(peer.paced_heartbeat(request(), pause).now_or_never().is_none() && peer.paced.awaited.is_none());
         assert_eq!(received.load(Ordering::Relaxed), 1);
+
+        let early = tokio::time::timeout(Duration::from_secs(60), peer.paced_heartbeat(request(), REPEAT_EVERY));
+        assert!(matches!(early.await, Ok(Ok(Ok(None)))), "a call before the next heartbeat is due never ends");
     }
 }
