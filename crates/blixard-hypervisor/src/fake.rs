@@ -4,13 +4,15 @@
 //! Its state is on disk like that of the real driver, so it survives a restart of the process, and another process can
 //! control it. A fake guest is ready at once, echoes the input on its console, obeys a stop at once, and shuts down
 //! when a user types `poweroff`. Its disk has no file, and exists once a run has started in its folder. Its
-//! replica is an empty file. A guest that executes nothing keeps every lease.
+//! replica is an empty file. A guest that executes nothing keeps every lease. The start of a run is not flushed.
 
+mod console;
 mod migration;
+mod steady;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -24,29 +26,24 @@ use crate::driver::{
     StopError,
 };
 use crate::exit::ExitRecord;
-use crate::folder::{DISK_FILE, Folder, now_ms, read_record, write_record};
+use crate::folder::{DISK_FILE, Folder, SPEC_FILE, now_ms, read_record, write_record};
 use crate::launch::Launch;
-use crate::log::{self, LogChunk, LogPosition, LogSpan, LogWriter};
+use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
 use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
-use crate::released::deprecated_launch_methods;
+use crate::released::{StoredLaunch, deprecated_launch_methods};
 use crate::root::Root;
 use crate::spec::LAZY_SOCKET;
+use steady::SteadyRuns;
 
 const SCRIPT_FILE: &str = "script.json";
 const RUN_FILE: &str = "fake.json";
 /// File in the root folder with the reason why this host boots no vm lazily.
 const NOT_LAZY_FILE: &str = "not-lazy.json";
-/// Bytes of earlier output that a new viewer receives, as from a guard.
-const REPLAY_BYTES_MAX: u64 = 4096;
 /// Interval at which a wait looks for changes, which can come from another process.
 const CHANGE_POLL: Duration = Duration::from_millis(10);
-/// Time limit of a write to a viewer. A viewer that does not read in this time loses the output.
-const VIEWER_TIMEOUT: Duration = Duration::from_millis(10);
-/// Console input that makes the guest shut itself down.
-const POWEROFF: &[u8] = b"poweroff";
 
 /// Failures to simulate. Each entry names a vm by its id or its name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,10 +61,16 @@ pub struct FakeDriver {
 
 struct Shared {
     root: Root,
-    /// Console viewers by vm id. Each call that changes a vm or shows its console holds this lock.
-    consoles: Mutex<HashMap<String, Vec<UnixStream>>>,
+    /// Each call that changes a vm or shows its console holds this lock.
+    guests: Mutex<Guests>,
     /// Vms that the last `list` returned as running, with epoch and run.
-    watched: Mutex<Vec<(String, u64, u64)>>,
+    watched: Mutex<Arc<[(String, u64, u64)]>>,
+}
+
+struct Guests {
+    /// Console viewers by vm id.
+    viewers: HashMap<String, Vec<UnixStream>>,
+    steady: SteadyRuns,
 }
 
 /// Record of a run that has not ended.
@@ -88,14 +91,12 @@ struct StopRecord {
     forced_ms: u64,
 }
 
-type Consoles<'a> = MutexGuard<'a, HashMap<String, Vec<UnixStream>>>;
-
 impl FakeDriver {
     /// Creates a fake driver that keeps its vms in `root`.
     pub fn new(root: &Path) -> io::Result<FakeDriver> {
         let root = Root::open(root)?;
-        let (consoles, watched) = (Mutex::default(), Mutex::default());
-        Ok(FakeDriver { shared: Arc::new(Shared { root, consoles, watched }) })
+        let guests = Mutex::new(Guests { viewers: HashMap::new(), steady: SteadyRuns::open(root.path())? });
+        Ok(FakeDriver { shared: Arc::new(Shared { root, guests, watched: Mutex::default() }) })
     }
 
     /// Replaces the script of failures.
@@ -123,30 +124,55 @@ impl Shared {
         Ok(read_record(&self.script_path())?.unwrap_or_default())
     }
 
-    fn lock(&self) -> Consoles<'_> {
-        self.consoles.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Guests> {
+        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        guests.steady.refresh();
+        guests
     }
 
     fn folder(&self, vm: &str) -> Option<Folder> {
         self.root.folder(vm).filter(Folder::exists)
     }
 
-    fn observe(&self, consoles: &mut Consoles<'_>, vm: &str) -> Option<ObservedVm> {
-        let folder = self.folder(vm)?;
+    fn observe(&self, guests: &mut Guests, vm: &str) -> Option<ObservedVm> {
+        if let Some((seen, _)) = guests.steady.get(vm) {
+            return Some(seen.clone());
+        }
+        let (folder, mut has_disk) = (self.folder(vm)?, false);
         let damaged = |detail: String| VmState::Damaged { detail };
         let (name, epoch, run, restarts, state) = match folder.launch() {
             Err(error) => (String::new(), 0, 0, 0, damaged(error.to_string())),
             Ok(None) => (String::new(), 0, 0, 0, interrupted()),
             Ok(Some(launch)) => {
-                let state = self.state(consoles, &folder, &launch).unwrap_or_else(damaged);
+                let state = self.state(guests, &folder, &launch).unwrap_or_else(damaged);
+                has_disk = !launch.disks.is_empty();
                 (launch.name, launch.epoch, launch.run, launch.restarts, state)
             }
         };
         let last_exit = folder.last_exit().map(|exit| exit.reason());
-        Some(ObservedVm { vm: vm.to_owned(), name, epoch, run, restarts, last_exit, state })
+        let seen = ObservedVm { vm: vm.to_owned(), name, epoch, run, restarts, last_exit, state };
+        guests.steady.remember(&seen, has_disk);
+        Some(seen)
     }
 
-    fn state(&self, consoles: &mut Consoles<'_>, folder: &Folder, launch: &Launch) -> Result<VmState, String> {
+    fn has_disk(&self, guests: &Guests, vm: &str) -> bool {
+        if let Some((_, has_disk)) = guests.steady.get(vm) {
+            return *has_disk;
+        }
+        let has_run = |folder: &Folder| [RUN_FILE, DISK_FILE].iter().any(|file| folder.path().join(file).exists());
+        let launch = self.folder(vm).filter(has_run).and_then(|folder| folder.launch().ok()?);
+        launch.is_some_and(|launch| !launch.disks.is_empty())
+    }
+
+    /// Changes the files of a VM.
+    fn change<T>(&self, vm: &str, change: impl FnOnce() -> T) -> T {
+        let mut guests = self.lock();
+        let changed = change();
+        guests.steady.forget(vm);
+        changed
+    }
+
+    fn state(&self, guests: &mut Guests, folder: &Folder, launch: &Launch) -> Result<VmState, String> {
         let exit = folder.exit().map_err(|error| error.to_string())?;
         if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (launch.epoch, launch.run)) {
             return Ok(exit.state());
@@ -157,7 +183,7 @@ impl Shared {
         };
         if let Some(stop) = record.stop.as_ref().filter(|stop| stop.forced_ms <= now_ms()) {
             let reason = ExitReason::Forced { timeout_ms: stop.forced_ms - stop.ordered_ms };
-            let exit = self.write_exit(consoles, folder, launch, reason).map_err(|error| error.to_string())?;
+            let exit = self.write_exit(guests, folder, launch, reason).map_err(|error| error.to_string())?;
             return Ok(exit.state());
         }
         Ok(VmState::Running(Running {
@@ -177,7 +203,7 @@ impl Shared {
 
     fn write_exit(
         &self,
-        consoles: &mut Consoles<'_>,
+        guests: &mut Guests,
         folder: &Folder,
         launch: &Launch,
         reason: ExitReason,
@@ -188,55 +214,33 @@ impl Shared {
         let exit =
             ExitRecord::new(launch.epoch, launch.run, reason, at_ms, ran_ms).with_failure(None, folder.last_exit());
         folder.write_exit(&exit)?;
-        for viewer in consoles.remove(&launch.vm).unwrap_or_default() {
+        guests.steady.forget(&launch.vm);
+        for viewer in guests.viewers.remove(&launch.vm).unwrap_or_default() {
             // A viewer that has disconnected needs no shutdown.
             let _ = viewer.shutdown(Shutdown::Both);
         }
         Ok(exit)
     }
 
-    fn end_run(&self, consoles: &mut Consoles<'_>, vm: &str, reason: ExitReason) -> io::Result<bool> {
+    fn end_run(&self, guests: &mut Guests, vm: &str, reason: ExitReason) -> io::Result<bool> {
         let Some(folder) = self.folder(vm) else { return Ok(false) };
-        let is_running = matches!(self.observe(consoles, vm), Some(seen) if is_running(&seen));
+        let is_running = matches!(self.observe(guests, vm), Some(seen) if is_running(&seen));
         if let (true, Ok(Some(launch))) = (is_running, folder.launch()) {
-            self.write_exit(consoles, &folder, &launch, reason)?;
+            self.write_exit(guests, &folder, &launch, reason)?;
         }
         Ok(is_running)
-    }
-
-    /// Writes guest output to the log and to every viewer.
-    fn output(consoles: &mut Consoles<'_>, folder: &Folder, vm: &str, bytes: &[u8]) -> io::Result<()> {
-        LogWriter::open(folder.path())?.append(bytes)?;
-        for viewer in consoles.entry(vm.to_owned()).or_default() {
-            // A viewer that does not read in time loses this output.
-            let _ = viewer.write_all(bytes);
-        }
-        Ok(())
-    }
-
-    /// Reads the input of one viewer. It is the body of that viewer's thread.
-    fn listen(&self, vm: &str, mut viewer: UnixStream) {
-        let mut buffer = [0; 1024];
-        while let Ok(got) = viewer.read(&mut buffer)
-            && got > 0
-        {
-            let mut consoles = self.lock();
-            let Some(folder) = self.folder(vm) else { return };
-            let typed = &buffer[..got];
-            let is_poweroff = typed.windows(POWEROFF.len()).any(|window| window == POWEROFF);
-            let done = Self::output(&mut consoles, &folder, vm, typed).and_then(|()| match is_poweroff {
-                true => self.end_run(&mut consoles, vm, ExitReason::GuestShutdown),
-                false => Ok(true),
-            });
-            if done.is_err() {
-                return;
-            }
-        }
     }
 }
 
 fn run_record(folder: &Folder) -> io::Result<Option<RunRecord>> {
     read_record(&folder.path().join(RUN_FILE))
+}
+
+/// Writes a record atomically, without a flush: no fake guest has data that a power loss could cost.
+fn write_unflushed(path: &Path, record: &impl Serialize) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, serde_json::to_vec(record)?)?;
+    std::fs::rename(temporary, path)
 }
 
 /// Connects to the server of a base, like a hypervisor does.
@@ -262,8 +266,8 @@ impl Driver for FakeDriver {
         launch.validate()?;
         let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
         let shared = &self.shared;
-        let mut consoles = shared.lock();
-        if let Some(seen) = shared.observe(&mut consoles, &launch.vm) {
+        let mut guests = shared.lock();
+        if let Some(seen) = shared.observe(&mut guests, &launch.vm) {
             match check_launch(&seen, launch)? {
                 LaunchCheck::RunsAlready => return Ok(()),
                 LaunchCheck::MayStart | LaunchCheck::Starting => {}
@@ -274,19 +278,21 @@ impl Driver for FakeDriver {
             .folder(&launch.vm)
             .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", launch.vm) })?;
         folder.create().map_err(context("create the folder of the vm"))?;
-        folder.write_launch(launch).map_err(context("write spec.json"))?;
+        write_unflushed(&folder.path().join(SPEC_FILE), &StoredLaunch::new(launch))
+            .map_err(context("write spec.json"))?;
+        guests.steady.forget(&launch.vm);
         folder.clear_run().map_err(context("delete the files of the last run"))?;
-        if launch.disks.iter().any(|disk| !disk.may_create) && !self.has_disk(&launch.vm) {
+        if launch.disks.iter().any(|disk| !disk.may_create) && !shared.has_disk(&guests, &launch.vm) {
             let error = LaunchError::missing_disk(&folder.path().join(DISK_FILE));
             let reason = ExitReason::LaunchFailed { detail: error.to_string() };
-            shared.write_exit(&mut consoles, &folder, launch, reason).map_err(context("write exit.json"))?;
+            shared.write_exit(&mut guests, &folder, launch, reason).map_err(context("write exit.json"))?;
             return Err(error);
         }
         let script = shared.script().map_err(context("read the script"))?;
         let named = |vms: &BTreeMap<String, String>| vms.get(&launch.vm).or_else(|| vms.get(&launch.name)).cloned();
         if let Some(detail) = named(&script.launch_failures) {
             let reason = ExitReason::LaunchFailed { detail: detail.clone() };
-            shared.write_exit(&mut consoles, &folder, launch, reason).map_err(context("write exit.json"))?;
+            shared.write_exit(&mut guests, &folder, launch, reason).map_err(context("write exit.json"))?;
             return Err(LaunchError::Hypervisor { detail });
         }
         let lazy = launch.lazy_image().and_then(|base| base.lazy.as_ref());
@@ -295,18 +301,14 @@ impl Driver for FakeDriver {
         }
         let (since_ms, lazy) = (now_ms(), lazy.is_some());
         let record = RunRecord { epoch: launch.epoch, run: launch.run, since_ms, stop: None, lazy };
-        write_record(&folder.path().join(RUN_FILE), &record).map_err(context("write the record of the run"))?;
+        write_unflushed(&folder.path().join(RUN_FILE), &record).map_err(context("write the record of the run"))?;
         let banner = format!("fake guest {}, epoch {}, run {}\r\n", launch.name, launch.epoch, launch.run);
         let banner = format!("{banner}blixard-guest: ready\r\n");
-        Shared::output(&mut consoles, &folder, &launch.vm, banner.as_bytes()).map_err(context("write the console log"))
+        Shared::output(&mut guests, &folder, &launch.vm, banner.as_bytes()).map_err(context("write the console log"))
     }
 
     fn has_disk(&self, vm: &str) -> bool {
-        let folder = self
-            .shared
-            .folder(vm)
-            .filter(|folder| [RUN_FILE, DISK_FILE].iter().any(|file| folder.path().join(file).exists()));
-        folder.and_then(|folder| folder.launch().ok()?).is_some_and(|launch| !launch.disks.is_empty())
+        self.shared.has_disk(&self.shared.lock(), vm)
     }
 
     fn enforce_lease(&self, vm: &str, epoch: u64, _: &LeaseTerms) -> Result<(), GuestError> {
@@ -346,11 +348,11 @@ impl Driver for FakeDriver {
     }
 
     fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
-        Ok(self.shared.root.promote(id, vm)?)
+        Ok(self.shared.change(id, || self.shared.root.promote(id, vm))?)
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        Ok(self.shared.root.demote(id, is_vm)?)
+        Ok(self.shared.change(id, || self.shared.root.demote(id, is_vm))?)
     }
 
     fn migrator(&self) -> Option<&dyn crate::Migrator> {
@@ -359,22 +361,22 @@ impl Driver for FakeDriver {
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
         let shared = &self.shared;
-        let mut consoles = shared.lock();
+        let mut guests = shared.lock();
         let (folder, seen) = shared
             .folder(vm)
-            .zip(shared.observe(&mut consoles, vm))
+            .zip(shared.observe(&mut guests, vm))
             .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
         let mut order = || -> io::Result<()> {
             let script = shared.script()?;
             if ![vm, &seen.name].iter().any(|name| script.ignore_stop.contains(*name)) {
-                return shared.end_run(&mut consoles, vm, ExitReason::Stopped).map(drop);
+                return shared.end_run(&mut guests, vm, ExitReason::Stopped).map(drop);
             }
             let Some(mut record) = run_record(&folder)?.filter(|_| is_running(&seen)) else { return Ok(()) };
             let now_ms = now_ms();
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
             let stop = record.stop.get_or_insert(StopRecord { ordered_ms: now_ms, forced_ms: u64::MAX });
             stop.forced_ms = stop.forced_ms.min(now_ms.saturating_add(timeout_ms));
-            write_record(&folder.path().join(RUN_FILE), &record)
+            write_record(&folder.path().join(RUN_FILE), &record).map(|()| guests.steady.forget(vm))
         };
         order().map_err(|source| StopError::Guard { doing: format!("stop vm {vm}"), source })
     }
@@ -390,15 +392,15 @@ impl Driver for FakeDriver {
     fn settle(&self, vm: &str) -> Result<(), SettleError> {
         let shared = &self.shared;
         let unknown = || SettleError::Unknown { vm: vm.to_owned() };
-        let mut consoles = shared.lock();
-        let (folder, seen) = shared.folder(vm).zip(shared.observe(&mut consoles, vm)).ok_or_else(unknown)?;
+        let mut guests = shared.lock();
+        let (folder, seen) = shared.folder(vm).zip(shared.observe(&mut guests, vm)).ok_or_else(unknown)?;
         let base = folder.launch().ok().flatten().and_then(|launch| launch.lazy_image().map(|base| base.path.clone()));
         let settle = || -> io::Result<()> {
             let record = run_record(&folder)?.filter(|record| record.lazy && is_running(&seen));
             let (Some(mut record), Some(base)) = (record, base) else { return Ok(()) };
             drop(File::open(base)?);
             record.lazy = false;
-            write_record(&folder.path().join(RUN_FILE), &record)
+            write_record(&folder.path().join(RUN_FILE), &record).map(|()| guests.steady.forget(vm))
         };
         settle().map_err(|source| SettleError::Guard { doing: format!("settle vm {vm}"), source })
     }
@@ -414,10 +416,10 @@ impl Driver for FakeDriver {
 
     fn list(&self) -> Result<Vec<ObservedVm>, ListError> {
         let shared = &self.shared;
-        let mut consoles = shared.lock();
         let vms = shared.root.vms();
         let vms = vms.map_err(|source| ListError { root: shared.root.path().display().to_string(), source })?;
-        let seen: Vec<_> = vms.iter().filter_map(|vm| shared.observe(&mut consoles, vm)).collect();
+        let mut guests = shared.lock();
+        let seen: Vec<_> = vms.iter().filter_map(|vm| shared.observe(&mut guests, vm)).collect();
         let running = seen.iter().filter(|seen| is_running(seen));
         let running = running.map(|seen| (seen.vm.clone(), seen.epoch, seen.run)).collect();
         *shared.watched.lock().unwrap_or_else(PoisonError::into_inner) = running;
@@ -426,8 +428,8 @@ impl Driver for FakeDriver {
 
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
         let shared = &self.shared;
-        let mut consoles = shared.lock();
-        shared.end_run(&mut consoles, vm, ExitReason::Killed).map_err(RemoveError::Files)?;
+        let mut guests = shared.lock();
+        shared.end_run(&mut guests, vm, ExitReason::Killed).map_err(RemoveError::Files)?;
         match shared.folder(vm) {
             Some(_) => shared.root.delete(vm).map_err(RemoveError::Files),
             None => Ok(()),
@@ -438,10 +440,12 @@ impl Driver for FakeDriver {
         let deadline = Instant::now().checked_add(timeout);
         let watched = self.shared.watched.lock().unwrap_or_else(PoisonError::into_inner).clone();
         loop {
+            let mut guests = self.shared.lock();
             let has_ended = watched.iter().any(|(vm, epoch, run)| {
-                let seen = self.shared.observe(&mut self.shared.lock(), vm);
+                let seen = self.shared.observe(&mut guests, vm);
                 seen.is_none_or(|seen| !is_running(&seen) || (seen.epoch, seen.run) != (*epoch, *run))
             });
+            drop(guests);
             if has_ended {
                 return true;
             }
@@ -450,34 +454,14 @@ impl Driver for FakeDriver {
             }
             // Without running vms there is no end to poll for.
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            // A look reads the files of each VM, so many VMs get fewer looks.
-            let poll = CHANGE_POLL.max(Duration::from_millis(watched.len() as u64));
+            // Many VMs get fewer looks.
+            let poll = CHANGE_POLL.max(Duration::from_micros(100 * watched.len() as u64));
             std::thread::sleep(if watched.is_empty() { left.unwrap_or(CHANGE_POLL) } else { poll });
         }
     }
 
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {
-        let shared = &self.shared;
-        let mut consoles = shared.lock();
-        let seen = shared.observe(&mut consoles, vm).ok_or_else(|| ConsoleError::Unknown { vm: vm.to_owned() })?;
-        if !is_running(&seen) {
-            return Err(ConsoleError::NotRunning);
-        }
-        let folder = shared.folder(vm).ok_or(ConsoleError::NotRunning)?;
-        let mut connect = || -> io::Result<UnixStream> {
-            let (ours, theirs) = UnixStream::pair()?;
-            ours.set_write_timeout(Some(VIEWER_TIMEOUT))?;
-            let end = log::span(folder.path())?.end.0;
-            let past = LogPosition(end.saturating_sub(REPLAY_BYTES_MAX));
-            (&ours).write_all(&log::read(folder.path(), past, REPLAY_BYTES_MAX as usize)?.bytes)?;
-            let (input, shared_state, vm_id) = (ours.try_clone()?, self.shared.clone(), vm.to_owned());
-            std::thread::Builder::new()
-                .name("fake-console".into())
-                .spawn(move || shared_state.listen(&vm_id, input))?;
-            consoles.entry(vm.to_owned()).or_default().push(ours);
-            Ok(theirs)
-        };
-        connect().map_err(ConsoleError::Connect)
+        self.shared.open_console(vm)
     }
 
     fn log_span(&self, vm: &str) -> Result<LogSpan, LogError> {

@@ -49,7 +49,7 @@ pub(crate) const DEPARTURE_FILE: &str = "departure";
 /// Memory and devices of a suspended guest, and the record that makes them valid.
 pub(crate) const MEMORY_FILE: &str = "memory.img";
 pub(crate) const SAVED_FILE: &str = "saved.json";
-const SPEC_FILE: &str = "spec.json";
+pub(crate) const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
 const EXIT_FILE: &str = "exit.json";

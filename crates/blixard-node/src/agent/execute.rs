@@ -48,6 +48,7 @@ fn may_pass(error: &anyhow::Error) -> bool {
 impl Agent {
     /// Executes the actions of a plan. Slow actions run in the background.
     pub(super) async fn execute(&self, actions: Vec<Action>) {
+        self.agent_state().last_orders.retain(|_, (_, at)| at.elapsed() < ORDER_RETRY_WAIT);
         let mut reports = Vec::new();
         for action in actions {
             match action {
@@ -253,8 +254,8 @@ impl AgentState {
     /// Records an order and returns true, unless it repeats the vm's last order too early. Launches may always be
     /// repeated, because the plan delays them.
     fn may_order(&mut self, vm: VmId, order: Order, now: Instant) -> bool {
-        self.last_orders.retain(|_, (_, at)| now.duration_since(*at) < ORDER_RETRY_WAIT);
-        if order != Order::Launch && self.last_orders.get(&vm).is_some_and(|(last, _)| *last == order) {
+        let is_repeated = |(last, at): &(Order, Instant)| *last == order && now.duration_since(*at) < ORDER_RETRY_WAIT;
+        if order != Order::Launch && self.last_orders.get(&vm).is_some_and(is_repeated) {
             return false;
         }
         self.last_orders.insert(vm, (order, now));

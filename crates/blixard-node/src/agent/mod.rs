@@ -203,6 +203,7 @@ impl Agent {
             turns.inc();
             applied.notice();
             transfers.borrow_and_update();
+            let begun = Instant::now();
             let look_again_at = match self.run_round().await {
                 Ok(look_again_at) => look_again_at,
                 Err(error) => {
@@ -212,7 +213,9 @@ impl Agent {
                 }
             };
             let due = look_again_at.map_or(TICK, |at| Duration::from_millis(at.since_ms(clock::now())).min(TICK));
-            self.pause(ROUND_WAIT_MIN).await;
+            // While the state changes without a pause, rounds take at most a third of the time. One that has waited for
+            // something else than its VMs does not delay the next.
+            let _ = tokio::time::timeout(ROUND_WAIT_MIN.max(begun.elapsed() * 2), self.pause(ROUND_WAIT_MIN)).await;
             // A closed watch belongs to a module that has stopped. The timer still runs until the node ends this task.
             tokio::select! {
                 () = applied.changed() => {}
