@@ -83,7 +83,8 @@ enum Task {
     Grafana,
     /// Build each earlier release from the git history, and upgrade a cluster of it to this version under load.
     Upgrade,
-    /// Build a Debian cloud image from packages, and boot it, the Debian installer, GRUB, iPXE and Memtest86+. Needs root.
+    /// Build a Debian cloud image from packages, and boot it, the Debian installer, GRUB, iPXE and Memtest86+. Import a
+    /// disk on XFS. Needs root.
     Boot,
     /// Build a Debian cloud image from packages, and test `run`, `vm ssh`, `vm exec` and `vm cp` with it. Needs root.
     Access,

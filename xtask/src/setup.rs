@@ -90,6 +90,8 @@ pub enum Tool {
     WireguardGo,
     /// See [`Tool::Pasta`].
     Wg,
+    /// `mkfs.xfs`: makes a file system with reflinks.
+    MkfsXfs,
     /// `swtpm`: the TPM of guests.
     Swtpm,
     /// `virt-install`: prints the XML of a libvirt domain.
@@ -202,6 +204,7 @@ impl Tool {
             Self::Pasta => "pasta",
             Self::WireguardGo => "wireguard-go",
             Self::Wg => "wg",
+            Self::MkfsXfs => "mkfs.xfs",
             Self::Swtpm => "swtpm",
             Self::VirtInstall => "virt-install",
             Self::Fio => "fio",
@@ -240,6 +243,7 @@ impl Tool {
             (Self::Bzip2, _) => "bzip2",
             (Self::Zip, _) => "zip",
             (Self::Age, _) => "age",
+            (Self::MkfsXfs, _) => "xfsprogs",
             (Self::Swtpm, _) => "swtpm",
             (Self::VirtInstall, Debian | Ubuntu) => "virtinst",
             (Self::VirtInstall, _) => "virt-install",

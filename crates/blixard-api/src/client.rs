@@ -23,6 +23,7 @@ mod shares;
 mod stale;
 mod storage;
 mod transfers;
+mod uploads;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -47,9 +48,7 @@ pub use guests::{LogStart, Tunnel, VmLog};
 pub use local::LocalApi;
 
 use super::fault::{Fault, FaultKind};
-use super::views::{
-    AddImage, BlobView, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm, VmView,
-};
+use super::views::{AddImage, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm, VmView};
 use crate::headers::REQUEST_HEADER;
 use blixard_runtime::trace::{self, TraceContext};
 use blixard_transport::{Connection, PeerAddress, SecretKey, Transport, TransportConfig, http as wire};
@@ -295,26 +294,6 @@ impl Client {
 
     async fn stream(&self, path: &str) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
         Ok(bytes_of(self.open_stream(path).await?))
-    }
-
-    /// Uploads a blob. It is sent once: the caller has to restart an interrupted upload.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn upload<S>(&self, content: S) -> Result<BlobView, ClientError>
-    where
-        S: Stream<Item = std::io::Result<Bytes>> + Send + 'static,
-    {
-        // The content can be sent only once, so this request first waits until the node is not busy.
-        self.cluster_without_digest(true).await?;
-        let request = Request::post("/v1/blobs")
-            .header(http::header::HOST, "blixard")
-            .body(Body::from_stream(content))
-            .map_err(unreachable)?;
-        let answer = self.once(request).await?;
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes();
-        serde_json::from_slice(&body).context("read its JSON").map_err(ClientError::Unreadable)
     }
 
     /// Creates an image from uploaded blobs.

@@ -1,15 +1,17 @@
 //! Import of blobs: content is copied to this host's disk, hashed, and protected from removal until an image keeps it.
 //!
-//! The content is read once. One thread writes it while another hashes and indexes it.
+//! The content is read once. One thread writes it while another hashes and indexes it. A file on the file system of
+//! the store is not written at all if that has reflinks.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 use blixard_core::chunks::ChunkIndex;
 use blixard_core::{BlobHash, Part};
 use bytes::{Bytes, BytesMut};
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
 
 use super::index::{Indexer, free};
@@ -65,7 +67,28 @@ impl Images {
         &self,
         bytes: impl Stream<Item = io::Result<Bytes>> + Send,
     ) -> Result<ImportedBlob, ImportError> {
-        self.import_with(bytes, true).await
+        self.import_with(bytes, None, true).await
+    }
+
+    /// Imports a regular file like [`Self::import`]. Calls `admit` with the length of each piece, and fails when that
+    /// does. Later changes of the file do not reach the blob.
+    ///
+    /// # Errors
+    /// When the file is empty or unreadable, or the disk is full or fails.
+    pub async fn import_file<F: Future<Output = io::Result<()>> + Send>(
+        &self,
+        file: File,
+        mut admit: impl FnMut(usize) -> F + Send,
+    ) -> Result<ImportedBlob, ImportError> {
+        let copy = self.inner.store.temp();
+        // The hash has to be that of the copy, because the owner of the file may write to it meanwhile.
+        let opened = blocking(move || reflink(&file, &copy).map_or((file, None), |file| (file, Some(copy))));
+        let (file, copy) = opened.await.map_err(ImportError::Storage)?;
+        let content = batches_of(file).and_then(move |batch| {
+            let admitted = admit(batch.len());
+            async move { admitted.await.map(|()| batch) }
+        });
+        self.import_with(content, copy, true).await
     }
 
     /// Stores a chunk index as a blob.
@@ -73,20 +96,24 @@ impl Images {
     /// # Errors
     /// When the disk is full or fails.
     pub async fn import_index(&self, encoded: Bytes) -> Result<ImportedBlob, ImportError> {
-        self.import_with(futures::stream::iter([Ok(encoded)]), false).await
+        self.import_with(futures::stream::iter([Ok(encoded)]), None, false).await
     }
 
-    /// Imports a blob and, if `is_cut` is set, creates its chunk index.
+    /// Imports a blob and, if `is_cut` is set, creates its chunk index. `copy` has the content already.
     async fn import_with(
         &self,
         bytes: impl Stream<Item = io::Result<Bytes>> + Send,
+        copy: Option<Temp>,
         is_cut: bool,
     ) -> Result<ImportedBlob, ImportError> {
         let ((to_writer, unwritten), (to_hasher, unhashed)) =
             (mpsc::channel(WAITING_BATCHES), mpsc::channel(WAITING_BATCHES));
         let [store, of_writer, of_hasher] = [(); 3].map(|()| self.inner.store.clone());
         let (written, hashed, pumped) = tokio::join!(
-            blocking(move || write(&of_writer, Batches(unwritten))),
+            blocking(move || match copy {
+                Some(copy) => Ok(Batches(unwritten).each(|_, _| Ok(()))?.map(|_| copy)),
+                None => write(&of_writer, Batches(unwritten)),
+            }),
             blocking(move || hash(&of_hasher, Batches(unhashed), is_cut)),
             self.pump(bytes, [to_writer, to_hasher])
         );
@@ -126,9 +153,16 @@ impl Images {
                 checked = length + CHECK_EVERY_BYTES;
             }
             while !chunk.is_empty() {
-                batch.reserve(BATCH_BYTES - batch.len());
-                batch.extend_from_slice(&chunk.split_to(chunk.len().min(BATCH_BYTES - batch.len())));
-                if batch.len() == BATCH_BYTES && !send(Some(batch.split().freeze())).await {
+                let mut piece = chunk.split_to(chunk.len().min(BATCH_BYTES - batch.len()));
+                if piece.len() < BATCH_BYTES {
+                    batch.reserve(BATCH_BYTES - batch.len());
+                    batch.extend_from_slice(&piece);
+                    if batch.len() < BATCH_BYTES {
+                        break;
+                    }
+                    piece = batch.split().freeze();
+                }
+                if !send(Some(piece)).await {
                     return Ok(());
                 }
             }
@@ -138,6 +172,29 @@ impl Images {
         }
         Ok(())
     }
+}
+
+/// Creates a copy of a file that shares its blocks, and opens it. Fails on other file systems than its own, and on those
+/// without reflinks.
+fn reflink(file: &File, copy: &Temp) -> io::Result<File> {
+    let copy = File::options().read(true).write(true).create_new(true).open(copy.path())?;
+    rustix::fs::ioctl_ficlone(&copy, file)?;
+    Ok(copy)
+}
+
+/// Reads a file from its start, without a change of its position, which another process shares.
+fn batches_of(file: File) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    let file = Arc::new(file);
+    futures::stream::try_unfold(0, move |start: u64| {
+        let file = file.clone();
+        let read = move || {
+            let mut batch = Vec::with_capacity(BATCH_BYTES);
+            let read = || rustix::io::pread(&*file, rustix::buffer::spare_capacity(&mut batch), start);
+            let length = rustix::io::retry_on_intr(read)? as u64;
+            Ok((length > 0).then(|| (batch.into(), start + length)))
+        };
+        async move { blocking(read).await? }
+    })
 }
 
 /// Disk space that an import of `length` bytes so far still needs: for the next content, and for the hash tree, which

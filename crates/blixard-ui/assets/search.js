@@ -27,6 +27,17 @@ async function otherEntries() {
   return (await Promise.all(lists)).flat();
 }
 
+/** Returns the first entries in an order, and does not sort the others. @type {(all: Entry[], compare: (a: Entry, b: Entry) => number) => Entry[]} */
+function first(all, compare) {
+  /** @type {Entry[]} */
+  let best = [];
+  for (const entry of all) {
+    if (best.length < SHOWN_MAX || compare(entry, best[SHOWN_MAX - 1]) < 0)
+      best = [...best, entry].sort(compare).slice(0, SHOWN_MAX);
+  }
+  return best;
+}
+
 /** @param {Entry[]} pages */
 export function openSearch(pages) {
   /** @type {(vm: Vm) => Entry} */
@@ -46,9 +57,9 @@ export function openSearch(pages) {
   function find() {
     const words = text.toLowerCase().split(" ").filter(Boolean);
     const rank = (/** @type {Entry} */ { name }) =>
-      [name === text, name.startsWith(text), name.includes(text), true].indexOf(true);
+      name === text ? 0 : name.startsWith(text) ? 1 : name.includes(text) ? 2 : 3;
     const found = entries.filter((it) => words.every((word) => `${it.name} ${it.detail}`.toLowerCase().includes(word)));
-    return (text ? found.sort((a, b) => rank(a) - rank(b) || natural(a.name, b.name)) : found).slice(0, SHOWN_MAX);
+    return text ? first(found, (a, b) => rank(a) - rank(b) || natural(a.name, b.name)) : found.slice(0, SHOWN_MAX);
   }
 
   /** @param {Entry} entry */

@@ -140,6 +140,26 @@ export function prepend(entries, entry) {
   return entries;
 }
 
+/** Returns a function that loads all VMs, by their changes. A VM without one stays the same object. */
+function vmLoader() {
+  /** @type {Map<string, Vm>} */
+  const known = new Map();
+  let since = "";
+  /** Nodes of older releases have only the whole list. @param {unknown} error */
+  async function whole(error) {
+    if (failureOf(error).kind !== "not_found") throw error;
+    return { version: "", is_whole: true, vms: await request("GET /v1/vms", { stale: true }), deleted: [] };
+  }
+  return async () => {
+    const changes = await request("GET /v1/vm-changes", { since }).catch(whole);
+    if (changes.is_whole) known.clear();
+    changes.deleted.forEach((id) => known.delete(id));
+    changes.vms.forEach((vm) => known.set(vm.id, vm));
+    since = changes.version;
+    return [...known.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
+  };
+}
+
 /** Starts to follow the cluster. @param {() => void} onChange Is called whenever the page may have to change. */
 export function start(onChange) {
   const { signal } = login;
@@ -157,7 +177,7 @@ export function start(onChange) {
   // A leader that answers too late appears as none, and no notice follows when it is quick again.
   const afterMs = (/** @type {Api["ClusterView"]} */ cluster) => cluster.leader === null && RETRY_MS;
   state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster"), afterMs });
-  state.vms = resource(() => request("GET /v1/vms", { stale: true }), signal, { on: /^state$/ });
+  state.vms = resource(vmLoader(), signal, { on: /^state$/ });
   state.cordons = resource(() => request("GET /v1/cluster/cordons"), signal, { on: /^state$/ });
   state.caller = resource(() => request("GET /v1/caller"), signal, { on: /^state$/ });
   followLines(url("GET /v1/events/watch", { stale: true, last: ENTRIES_MAX }), signal, {

@@ -17,6 +17,7 @@ function textOf(content) {
 
 /** Compares numbers by size, and texts so that ci-2 comes before ci-10. @type {(a: unknown, b: unknown) => number} */
 export function natural(a, b) {
+  if (a === b) return 0;
   if (a == null || b == null) return Number(a != null) - Number(b != null);
   return typeof a === "number" && typeof b === "number" ? a - b : collator.compare(String(a), String(b));
 }
@@ -47,11 +48,11 @@ export function table({ name, key, columns, empty, hasFilter, order = "", select
   const view = { q: "", sort: "", descending: "", page: "", ...(hasFilter && Object.fromEntries(query())) };
   /** @type {Set<string | number>} */
   const chosen = new Set();
-  /** Sorted rows, and the text of each, for as long as the rows stay the same. */
+  /** Sorted rows, for as long as the inputs stay the same, and the text of each, for as long as the row does. */
   let cache = {
     inputs: /** @type {unknown[]} */ ([]),
     sorted: /** @type {T[]} */ ([]),
-    texts: /** @type {string[]} */ ([]),
+    texts: /** @type {Map<T, string>} */ (new Map()),
   };
   const sortTitle = () => view.sort || order;
   const content = (/** @type {T} */ row, /** @type {Column<T>} */ [, value, cell]) => (cell ?? value)?.(row);
@@ -63,23 +64,30 @@ export function table({ name, key, columns, empty, hasFilter, order = "", select
     redraw();
   }
 
+  /** Begins with the earlier order, so that a few changes take few comparisons. @param {T[]} rows */
+  function sort(rows) {
+    const [value, direction] = [columns.find(([title]) => title === sortTitle())?.[1], view.descending ? -1 : 1];
+    const earlier = new Map(cache.sorted.map((row, place) => [row, place]));
+    return rows
+      .map((row, index) => ({ row, index, by: value?.(row), place: earlier.get(row) ?? earlier.size }))
+      .sort((a, b) => a.place - b.place)
+      .sort((a, b) => direction * natural(a.by, b.by) || a.index - b.index)
+      .map(({ row }) => row);
+  }
+
   /** @type {(rows: T[], version: unknown) => T[]} */
   function find(rows, version) {
     const inputs = [version, sortTitle(), view.descending, ...rows];
     if (inputs.length !== cache.inputs.length || inputs.some((input, index) => input !== cache.inputs[index])) {
-      const [value, direction] = [columns.find(([title]) => title === sortTitle())?.[1], view.descending ? -1 : 1];
-      const keyed = rows.map((row) => ({ row, by: value?.(row) }));
-      cache = {
-        inputs,
-        sorted: keyed.sort((a, b) => direction * natural(a.by, b.by)).map(({ row }) => row),
-        texts: [],
-      };
+      const kept = new Set(version === cache.inputs[0] ? rows : []);
+      cache = { inputs, sorted: sort(rows), texts: new Map([...cache.texts].filter(([row]) => kept.has(row))) };
     }
-    const words = view.q.toLowerCase().split(" ").filter(Boolean);
-    const text = (/** @type {T} */ row) => columns.map((column) => column[1] && textOf(content(row, column))).join(" ");
-    return cache.sorted.filter((row, index) =>
-      words.every((word) => (cache.texts[index] ??= text(row).toLowerCase()).includes(word)),
-    );
+    const [words, { texts }] = [view.q.toLowerCase().split(" ").filter(Boolean), cache];
+    function text(/** @type {T} */ row) {
+      const cells = () => columns.map((column) => column[1] && textOf(content(row, column)));
+      return texts.get(row) ?? texts.set(row, cells().join(" ").toLowerCase()).get(row) ?? "";
+    }
+    return cache.sorted.filter((row) => words.every((word) => text(row).includes(word)));
   }
 
   /** @param {Column<T>} column */

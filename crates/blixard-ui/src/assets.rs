@@ -1,5 +1,7 @@
 //! Files of the pages, embedded in the program.
 
+use std::sync::LazyLock;
+
 use axum::response::{IntoResponse, Response};
 use http::header::CONTENT_TYPE;
 
@@ -7,7 +9,7 @@ macro_rules! embed {
     ($($name:literal,)*) => { &[$(($name, include_str!(concat!("../assets/", $name)))),*] };
 }
 
-/// Name and content of each file in `assets/`.
+/// Name and content of each file in `assets/` that the page uses.
 const FILES: &[(&str, &str)] = embed![
     "actions.js",
     "api.js",
@@ -26,7 +28,6 @@ const FILES: &[(&str, &str)] = embed![
     "icon.svg",
     "icons.js",
     "imports.js",
-    "index.html",
     "layout.css",
     "pages/backup-key.js",
     "pages/backups.js",
@@ -60,17 +61,29 @@ const FILES: &[(&str, &str)] = embed![
     "widgets.js",
 ];
 
+/// Folder of the scripts that are loaded only when a console is opened.
+const LATER: &str = "guest/";
+
+/// The page, with the names of its scripts. A browser would otherwise learn of each from the one that imports it.
+static PAGE: LazyLock<String> = LazyLock::new(|| {
+    let scripts = FILES.iter().filter(|(name, _)| name.ends_with(".js") && !name.starts_with(LATER));
+    let links: String = scripts.map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"{name}\">\n")).collect();
+    include_str!("../assets/index.html").replace("</head>", &(links + "</head>"))
+});
+
 /// Returns the response for the file at this path of a URL.
 pub(crate) fn find(path: &str) -> Option<Response> {
-    let wanted = if path == "/" { "index.html" } else { path.strip_prefix('/')? };
-    let (name, content) = FILES.iter().find(|(name, _)| *name == wanted)?;
+    let (name, content) = match path.strip_prefix('/')? {
+        "" | "index.html" => ("index.html", PAGE.as_str()),
+        wanted => *FILES.iter().find(|(name, _)| *name == wanted)?,
+    };
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    Some(([(CONTENT_TYPE, kind)], *content).into_response())
+    Some(([(CONTENT_TYPE, kind)], content).into_response())
 }
 
 #[cfg(test)]
@@ -82,6 +95,7 @@ mod tests {
     /// Requests that change something and that no page sends, with the reason.
     const LEFT_OUT: &[(&str, &str)] = &[
         ("POST /v1/blobs", "the dashboard's server sends it for an import"),
+        ("POST /v1/blobs/local", "it needs a process on the host of the node"),
         ("POST /v1/images", "the dashboard's server sends it for an import"),
         ("POST /v1/vms/{name}/login", "the dashboard's server sends it for a shell"),
         ("DELETE /v1/definitions/{name}", "it is the form of the deletion of a VM that `apply` uses"),
@@ -147,8 +161,8 @@ mod tests {
 
     #[test]
     fn the_pages_stay_small() {
-        let first = FILES.iter().filter(|(name, _)| !name.starts_with("guest/"));
-        let bytes: usize = first.map(|(_, content)| content.len()).sum();
+        let first = FILES.iter().filter(|(name, _)| !name.starts_with(LATER));
+        let bytes = PAGE.len() + first.map(|(_, content)| content.len()).sum::<usize>();
         assert!(bytes <= FIRST_BYTES_MAX, "{bytes} bytes");
     }
 }

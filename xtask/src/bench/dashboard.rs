@@ -21,8 +21,19 @@ const SERVING: u64 = NODES;
 const WATCH: Duration = Duration::from_secs(20);
 const SETTLE: Duration = Duration::from_secs(3);
 /// Script that records when the first row of a table appears.
-const FIRST_ROW: &str = "new MutationObserver(() => document.querySelector('tbody tr') && (window.firstRow ??= \
+pub(super) const FIRST_ROW: &str = "new MutationObserver(() => document.querySelector('tbody tr') && (window.firstRow ??= \
                          performance.now())).observe(document, { childList: true, subtree: true })";
+
+/// Loads a page. Returns the milliseconds until its first paint, and until its first row.
+pub(super) fn load(cluster: &mut Cluster, browser: &Chromium, url: &str) -> Result<(f64, f64)> {
+    browser.open("about:blank")?;
+    browser.open(url)?;
+    cluster.wait_for("the first row", |_| {
+        let times =
+            browser.evaluate("[performance.getEntriesByName('first-contentful-paint')[0].startTime, firstRow]")?;
+        times[0].as_f64().zip(times[1].as_f64()).context("the page is not drawn")
+    })
+}
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     setup::install_missing(&[setup::Tool::Chromium, setup::Tool::Chromedriver])?;
@@ -54,19 +65,10 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let url = link.split('#').next().unwrap_or_default();
     let browser = Chromium::start(cluster.free_port()?)?;
     browser.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": FIRST_ROW }))?;
-    let mut load = |url: &str| {
-        browser.open("about:blank")?;
-        browser.open(url)?;
-        cluster.wait_for("the first row", |_| {
-            let times =
-                browser.evaluate("[performance.getEntriesByName('first-contentful-paint')[0].startTime, firstRow]")?;
-            times[0].as_f64().zip(times[1].as_f64()).context("the page is not drawn")
-        })
-    };
-    load(link.trim())?;
+    load(&mut cluster, &browser, link.trim())?;
     let [mut paint, mut rows] = ["first paint", "first rows of the list of vms"].map(|what| Samples::of(what, "ms"));
     for _ in 0..request.runs {
-        let (paint_ms, rows_ms) = load(&format!("{url}#/vms"))?;
+        let (paint_ms, rows_ms) = load(&mut cluster, &browser, &format!("{url}#/vms"))?;
         paint.add(paint_ms);
         rows.add(rows_ms);
     }

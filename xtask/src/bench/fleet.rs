@@ -11,6 +11,7 @@ use crate::cluster::{self, Cluster, JoinMode};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use std::fs;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 const VOTERS: [u64; 3] = [1, 2, 3];
@@ -111,26 +112,37 @@ fn last_logged(log: &str, field: &str) -> Option<f64> {
     rest.split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty())?.parse().ok()
 }
 
-fn start_voters(request: &Request) -> Result<Cluster> {
-    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
+/// Starts three voters with the fake driver and an image, which have room for any number of VMs.
+pub(super) fn start_voters(cluster: &mut Cluster) -> Result<()> {
     cluster.set("BLIXARD_HYPERVISOR", "fake");
     for variable in ["BLIXARD_CAPACITY_VCPUS", "BLIXARD_CAPACITY_MEMORY_MIB", "BLIXARD_CAPACITY_DISK_MIB"] {
         cluster.set(variable, "10000000");
     }
-    super::scale::form(&mut cluster, VOTERS.len() as u64)?;
+    super::scale::form(cluster, VOTERS.len() as u64)?;
     cluster.wait_for_voters(1, 3, 3)?;
     let file = cluster.dir().join("small.raw");
     transfer::write_disk(&file, 1, 1)?;
     cluster.ask(1, &["image", "import", "--name", IMAGE, &file.display().to_string()])?;
-    transfer::copies(&mut cluster, IMAGE, VOTERS.len())?;
+    transfer::copies(cluster, IMAGE, VOTERS.len())?;
     cluster.wait_for("the journal, which shows the last feature level", |cluster| {
         Ok(fs::metadata(cluster.data_dir(1).join("raft/log.journal"))?)
     })?;
-    Ok(cluster)
+    Ok(())
+}
+
+/// Adds the VMs with these numbers to those with all lower ones. Returns the time until they run.
+pub(super) fn create_vms(request: &Request, cluster: &mut Cluster, numbers: Range<u32>) -> Result<Duration> {
+    let (node, _) = leader(cluster)?;
+    let task = json!({ "create": { "image": IMAGE, "from": numbers.start, "count": numbers.len() } });
+    let started = Instant::now();
+    request.driver.start(&load::blixard(cluster, &[node]), &task)?.report()?;
+    wait_until_running(cluster, node, numbers.end)?;
+    Ok(started.elapsed())
 }
 
 fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
-    let (FleetSize { members, vms }, mut cluster) = (request.fleet, start_voters(request)?);
+    let (FleetSize { members, vms }, mut cluster) = (request.fleet, Cluster::new(request.binary, request.interrupt)?);
+    start_voters(&mut cluster)?;
     let (light, mut light_members) = (members.saturating_sub(JOINER), None);
     if light > 0 {
         for voter in VOTERS {
@@ -144,12 +156,8 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
 
     let ((_, first_term), count) = (leader(&mut cluster)?, vms / STEPS);
     for step in 0..STEPS {
-        let (node, _) = leader(&mut cluster)?;
-        let task = json!({ "create": { "image": IMAGE, "from": step * count, "count": count } });
-        let started = Instant::now();
-        request.driver.start(&load::blixard(&cluster, &[node]), &task)?.report()?;
-        wait_until_running(&mut cluster, node, (step + 1) * count)?;
-        let rate = f64::from(count) / started.elapsed().as_secs_f64();
+        let time = create_vms(request, &mut cluster, step * count..(step + 1) * count)?;
+        let rate = f64::from(count) / time.as_secs_f64();
         println!("bench: up to {} VMs: {rate:.0} a second", (step + 1) * count);
         [(0, &mut rows.first), (STEPS - 1, &mut rows.last)]
             .into_iter()

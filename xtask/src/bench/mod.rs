@@ -9,6 +9,7 @@ mod backup;
 mod boot;
 mod comparators;
 mod dashboard;
+mod dashboard_vms;
 mod etcd;
 mod failover;
 mod failover_vm;
@@ -133,6 +134,11 @@ const BENCHES: &[Bench] = &[
         name: "dashboard",
         about: "first paint of the dashboard with 50 nodes and 1,000 vms, and the processor time of an open page",
         run: dashboard::run,
+    },
+    Bench {
+        name: "dashboard-vms",
+        about: "time for the dashboard to load, sort, filter, search and update a list of 10,000 VMs",
+        run: dashboard_vms::run,
     },
     Bench {
         name: "backup",

@@ -21,8 +21,10 @@ const PRELUDE: &str = include_str!("prelude.sh");
 const DISKS: &str = include_str!("disks.sh");
 const SERVERS: &str = include_str!("servers.sh");
 
-/// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages.
+/// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages. Imports a disk on XFS.
 pub fn boot() -> Result<()> {
+    prepare(&[setup::Tool::Ip, setup::Tool::MkfsXfs])?;
+    run("reflinks", include_str!("reflinks.sh"), &[])?;
     run_with_debian("packages", include_str!("packages.sh"), &[])?;
     run_with_debian("debian", include_str!("debian.sh"), &[])
 }

@@ -1,7 +1,10 @@
 //! Notices of changes, with which a client keeps its data current without polling.
 
+use blixard_core::VmId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::VmView;
 
 /// Data whose changes a client can follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -41,4 +44,18 @@ impl Followed {
 pub struct ChangeView {
     /// The data to read again.
     pub of: Followed,
+}
+
+/// Changes of the list of VMs since one of its versions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VmChangesView {
+    /// Version of the list with these changes, for the next request.
+    pub version: String,
+    /// True if `vms` has all VMs, because the node does not know the earlier version.
+    pub is_whole: bool,
+    /// VMs that are new or have changed.
+    pub vms: Vec<VmView>,
+    /// VMs that no longer exist.
+    pub deleted: Vec<VmId>,
 }

@@ -193,3 +193,25 @@ async fn a_failed_import_leaves_no_files() {
     eventually("no file is left", || async { files(&node.dir.join("temp")) == 0 }).await;
     assert_eq!(files(&node.dir.join("data")), 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_gives_the_blob_of_its_content_unless_a_piece_is_refused() {
+    use std::io::{Seek, Write};
+
+    let (node, content) = (TestNode::start().await, [random(12, MIB + 5), vec![0; 2 * MIB], random(13, 7)].concat());
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(&content).unwrap();
+    let refuse = |_| std::future::ready(Err(io::Error::other("no room")));
+    let refused = node.images.import_file(file.try_clone().unwrap(), refuse).await;
+    assert!(matches!(refused, Err(ImportError::Source(_))) && files(&node.dir.join("data")) == 0);
+
+    let mut admitted = 0;
+    let admit = |bytes| {
+        admitted += bytes;
+        std::future::ready(Ok(()))
+    };
+    let blob = node.images.import_file(file.try_clone().unwrap(), admit).await.unwrap();
+    assert_eq!((blob.hash.0, admitted), (*blake3::hash(&content).as_bytes(), content.len()));
+    assert!(std::fs::read(node.images.path(blob.hash).await.unwrap()).unwrap() == content);
+    assert_eq!(file.stream_position().unwrap(), content.len() as u64);
+}

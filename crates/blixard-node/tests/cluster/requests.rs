@@ -1,8 +1,10 @@
 //! Repeated requests and reused request ids: one request has one effect and one answer.
 
+use std::collections::BTreeSet;
+
 use blixard_core::ClientRole;
 use blixard_node::Node;
-use blixard_node::api::{GrantClient, VmView};
+use blixard_node::api::{CreateVm, GrantClient, VmView};
 use blixard_node::transport::{Connection, Protocol, Registry, SecretKey, Transport, http as wire};
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
@@ -192,4 +194,44 @@ async fn lists_come_in_pages_and_the_digest_can_be_left_out() {
     assert_eq!(send(&connections[0], &id(1), "GET /v1/vms?limit=0", "").await.0, StatusCode::BAD_REQUEST);
     assert_ne!(client.cluster(false).await.unwrap().state_digest.0, [0; 32]);
     assert_eq!(client.cluster_without_digest(false).await.unwrap().state_digest.0, [0; 32]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_with_an_earlier_list_of_vms_gets_only_its_changes() {
+    let bench = Bench::new();
+    let (_, nodes, client) = bench.cluster(1, &[], 1).await;
+    import(&client, "base", kernel(1, 4096)).await;
+    let create = async |name| client.create_vm(&CreateVm { start: false, ..vm(name, "base") }).await.unwrap().id;
+    let (kept, changed, deleted) = (create("kept").await, create("changed").await, create("deleted").await);
+    let (_transport, connections) = connections(&bench, &nodes).await;
+    let changes = async |since: &str| {
+        let answer = done(&connections[0], &id(1), &format!("GET /v1/vm-changes?since={since}"), "").await;
+        let answer: blixard_api::VmChangesView = serde_json::from_str(&answer).unwrap();
+        let ids: BTreeSet<_> = answer.vms.iter().map(|vm| vm.id).collect();
+        (answer.version, (answer.is_whole, ids, answer.deleted))
+    };
+
+    let (first, all) = changes("unknown").await;
+    assert_eq!(all, (true, [kept, changed, deleted].into(), vec![]));
+    client.start_vm(&"changed".parse().unwrap()).await.unwrap();
+    client.delete_vm(&"deleted".parse().unwrap()).await.unwrap();
+    until("the changes", async || {
+        let vms = client.vms(false).await.unwrap();
+        vms.len() == 2 && vms[0].phase == "running"
+    })
+    .await;
+    // Another client asks in between.
+    let (second, _) = changes("").await;
+    assert_eq!(changes(&first).await.1, (false, [changed].into(), vec![deleted]));
+    assert!(matches!(changes(&second).await.1, (false, ids, deleted) if !ids.contains(&kept) && deleted.is_empty()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_on_the_same_host_reads_an_offered_file() {
+    let bench = Bench::new();
+    let (_, _nodes, client) = bench.cluster(1, &[], 1).await;
+    let (path, content) = (bench.path("kernel"), kernel(1, 3 << 20));
+    std::fs::write(&path, &content).unwrap();
+    let blob = client.offer_file(&std::fs::File::open(path).unwrap(), drop).await.unwrap().expect("the node reads it");
+    assert_eq!((blob.hash.0, blob.bytes), (*blake3::hash(&content).as_bytes(), 3 << 20));
 }

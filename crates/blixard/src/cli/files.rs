@@ -36,7 +36,8 @@ pub(super) fn scratch_folder() -> PathBuf {
 
 /// File or standard input, opened for an upload.
 pub(super) struct Source {
-    reader: Box<dyn AsyncRead + Send + Unpin>,
+    /// None for standard input.
+    file: Option<std::fs::File>,
     name: String,
     bytes_total: Option<u64>,
     failure: ReadFailure,
@@ -69,8 +70,7 @@ impl Source {
             if io::stdin().is_terminal() {
                 bail!(Failure::usage("standard input is a terminal: pipe the image in, or name a file instead of -"));
             }
-            let reader = Box::new(tokio::io::stdin());
-            return Ok(Self { reader, name: "standard input".to_owned(), bytes_total: None, failure });
+            return Ok(Self { file: None, name: "standard input".to_owned(), bytes_total: None, failure });
         }
         let name = path.display().to_string();
         if name.contains("://") && !path.exists() {
@@ -85,7 +85,7 @@ impl Source {
         }
         // Virtual files, as in /proc, report a size of 0. Their size is known only after reading.
         let bytes_total = Some(meta.len()).filter(|bytes| meta.is_file() && *bytes > 0);
-        Ok(Self { reader: Box::new(file), name, bytes_total, failure })
+        Ok(Self { file: Some(file.into_std().await), name, bytes_total, failure })
     }
 
     /// Opens a disk like [`Self::open`]. Unpacks and converts a regular file first, if a node cannot use it as it is.
@@ -109,10 +109,10 @@ impl Source {
         }
     }
 
-    /// Takes an open regular file, which is read from its position.
+    /// Takes an open regular file whose position is its start.
     pub(super) fn of_file(name: String, file: std::fs::File) -> io::Result<Self> {
         let bytes_total = Some(file.metadata()?.len());
-        Ok(Self { name, bytes_total, reader: Box::new(File::from_std(file)), failure: ReadFailure::default() })
+        Ok(Self { name, bytes_total, file: Some(file), failure: ReadFailure::default() })
     }
 
     /// Returns a name for messages.
@@ -125,6 +125,11 @@ impl Source {
         self.bytes_total
     }
 
+    /// Returns the file, if it is a regular one with content.
+    pub(super) fn regular_file(&self) -> Option<&std::fs::File> {
+        self.file.as_ref().filter(|_| self.bytes_total > Some(0))
+    }
+
     /// Returns the place where a read error is stored.
     pub(super) fn failure(&self) -> ReadFailure {
         self.failure.clone()
@@ -132,7 +137,11 @@ impl Source {
 
     /// Returns the content as a stream, and counts its bytes in a progress bar. An empty file is an error.
     pub(super) fn into_stream(self, bar: ByteBar) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
-        let chunks = ReaderStream::with_capacity(self.reader, CHUNK_BYTES);
+        let reader: Box<dyn AsyncRead + Send + Unpin> = match self.file {
+            Some(file) => Box::new(File::from_std(file)),
+            None => Box::new(tokio::io::stdin()),
+        };
+        let chunks = ReaderStream::with_capacity(reader, CHUNK_BYTES);
         let failure = self.failure;
         futures::stream::try_unfold((chunks, true), move |(mut chunks, is_empty)| {
             let (bar, failure) = (bar.clone(), failure.clone());

@@ -11,7 +11,8 @@ use blixard_core::{
 };
 use blixard_hypervisor::InspectError;
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt};
+use futures::future::BoxFuture;
+use futures::{Stream, TryFutureExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::BodyExt;
 
@@ -22,7 +23,7 @@ use super::state::Server;
 use super::uploads::Upload;
 use super::view::GroupStatus;
 use crate::agent::FreeSpaceError;
-use blixard_api::{AddImage, BlobView, BootView, Fault, FaultKind, ImageSource, ImageView, PrefetchView};
+use blixard_api::{AddImage, BlobView, BootView, Fault, FaultKind, FileOffer, ImageSource, ImageView, PrefetchView};
 use blixard_blobs::{ImportError, ImportedBlob};
 use blixard_runtime::clock;
 use blixard_runtime::metrics::outcome;
@@ -41,10 +42,35 @@ pub(super) async fn upload(State(server): State<Server>, body: RawBody) -> Resul
     store_upload(&server, TryStreamExt::map_err(body.into_data_stream(), std::io::Error::other)).await.map(Json)
 }
 
+pub(super) async fn upload_file(
+    State(server): State<Server>,
+    Body(_, offer): Body<FileOffer>,
+) -> Result<Json<BlobView>, Fault> {
+    let (file, mut progress) = offer.take().await.map_err(|error| {
+        Fault::not_found(format!("no file is offered on this host ({error}): send its content to POST /v1/blobs"))
+    })?;
+    let mut reserve = space_reserver(&server);
+    let admit = move |bytes| {
+        let (reported, reserved) = (progress.add(bytes), reserve(bytes));
+        async move { reported.and(reserved.await) }
+    };
+    keep_upload(&server, server.inner.images.import_file(file, admit)).await.map(Json)
+}
+
 /// Stores a blob until an image uses it.
 pub(super) async fn store_upload(
     server: &Server,
     content: impl Stream<Item = std::io::Result<Bytes>> + Send,
+) -> Result<BlobView, Fault> {
+    let mut reserve = space_reserver(server);
+    let content = content.and_then(move |piece| reserve(piece.len()).map_ok(|()| piece));
+    keep_upload(server, server.inner.images.import(content)).await
+}
+
+/// Runs an import if this node takes one, and keeps its blob until an image uses it.
+async fn keep_upload(
+    server: &Server,
+    import: impl Future<Output = Result<ImportedBlob, ImportError>>,
 ) -> Result<BlobView, Fault> {
     let me = server.inner.me;
     if server.inner.raft.read(|state| state.nodes.get(&me).is_some_and(Node::is_witness)) {
@@ -58,7 +84,7 @@ pub(super) async fn store_upload(
             return Err(Fault::new(FaultKind::Conflict, text));
         }
     }
-    let imported = server.inner.images.import(reserving_space(server, content)).await;
+    let imported = import.await;
     let metrics = &server.inner.metrics;
     metrics.imports.get_or_create(&outcome(imported.is_ok())).inc();
     let blob = imported.map_err(|error| match error {
@@ -82,25 +108,20 @@ pub(super) async fn store_upload(
     Ok(view)
 }
 
-/// Returns the same content, and frees space for it as it arrives. Its total length is not known in advance.
-fn reserving_space(
-    server: &Server,
-    content: impl Stream<Item = std::io::Result<Bytes>> + Send,
-) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
+/// Returns a function that frees space for the next bytes of an upload. Its total size is not known in advance.
+fn space_reserver(server: &Server) -> impl FnMut(usize) -> BoxFuture<'static, std::io::Result<()>> + Send + use<> {
     let (agent, images, mut reserved_bytes) = (server.inner.agent.clone(), server.inner.images.clone(), 0u64);
-    content.and_then(move |piece| {
-        let bytes = piece.len() as u64;
+    move |bytes| {
+        let bytes = bytes as u64;
         let wanted_bytes = (reserved_bytes < bytes).then_some(bytes.max(SPACE_STEP_BYTES));
         reserved_bytes = wanted_bytes.unwrap_or(reserved_bytes).saturating_sub(bytes);
         let (agent, coming_bytes) = (agent.clone(), images.pending_bytes());
-        async move {
-            if let Some(wanted_bytes) = wanted_bytes {
-                // Adds the space that was promised to running fetches.
-                agent.free_space(wanted_bytes.saturating_add(coming_bytes)).await.map_err(std::io::Error::other)?;
-            }
-            Ok(piece)
-        }
-    })
+        Box::pin(async move {
+            let Some(wanted_bytes) = wanted_bytes else { return Ok(()) };
+            // Adds the space that was promised to running fetches.
+            agent.free_space(wanted_bytes.saturating_add(coming_bytes)).await.map_err(std::io::Error::other)
+        })
+    }
 }
 
 #[derive(Debug, schemars::JsonSchema, serde::Deserialize)]

@@ -68,6 +68,7 @@ mod open_consoles;
 mod state;
 mod tunnels;
 mod uploads;
+mod vm_versions;
 
 // Requests and responses. These modules do not use the state.
 mod body;

@@ -18,6 +18,7 @@ use super::request::{Freshness, RequestContext};
 use super::response::EncodedJson;
 use super::tunnels::Tunnels;
 use super::uploads::Uploads;
+use super::vm_versions::VmVersions;
 use crate::agent::Agent;
 use crate::availability::Availability;
 use crate::catalogs::Catalogs;
@@ -94,6 +95,8 @@ pub(super) struct Inner {
     audit_queue: AuditQueue,
     pub(super) consoles: Consoles,
     pub(super) tunnels: Tunnels,
+    /// Locked from a look at the state until it is recorded, so that no older list follows a newer one.
+    pub(super) vm_versions: Arc<tokio::sync::Mutex<VmVersions>>,
     /// Threads that may wait for a target at once.
     pub(super) target_requests: Arc<Semaphore>,
 }
@@ -116,6 +119,7 @@ impl Server {
                 audit_queue,
                 consoles: Consoles::default(),
                 tunnels: Tunnels::default(),
+                vm_versions: Arc::default(),
                 target_requests: Arc::new(Semaphore::new(TARGET_REQUESTS_MAX)),
             }),
         }

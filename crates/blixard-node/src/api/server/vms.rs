@@ -35,6 +35,22 @@ pub(super) async fn list(
     Ok((source, server.long_response(move |state, _| Ok(vm_views(state, &seen, &page.of(state, &labels)))).await?))
 }
 
+#[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
+pub(super) struct Since {
+    /// The `version` of an earlier response. Without one that the node knows, the response has all VMs.
+    since: Option<String>,
+}
+
+pub(super) async fn changes(State(server): State<Server>, Query(query): Query<Since>) -> Result<EncodedJson, Fault> {
+    let seen = server.group_status().await;
+    let mut versions = server.inner.vm_versions.clone().lock_owned().await;
+    let all =
+        server.inner.raft.read_slowly(move |state, _| vm_views(state, &seen, &Vec::from_iter(state.vms.values())));
+    let all = all.await.map_err(anyhow::Error::from)?;
+    let encode = move || anyhow::Ok(EncodedJson::of(&versions.changes(all, query.since.as_deref())?));
+    Ok(blixard_runtime::tasks::blocking(encode).await.map_err(anyhow::Error::from)??)
+}
+
 pub(super) async fn show(
     State(server): State<Server>,
     Path(name): Path<VmName>,

@@ -349,7 +349,14 @@ fn imported_text(imported: &Imported) -> String {
 pub(in crate::cli) async fn upload(client: &Client, source: Source) -> anyhow::Result<BlobView> {
     let (name, failure) = (source.name().to_owned(), source.failure());
     let bar = ByteBar::start(&name, source.bytes_total());
-    let sent = client.upload(source.into_stream(bar.clone())).await;
+    let offered = match source.regular_file() {
+        Some(file) => client.offer_file(file, |bytes| bar.add(bytes)).await.transpose(),
+        None => None,
+    };
+    let sent = match offered {
+        Some(read) => read,
+        None => client.upload(source.into_stream(bar.clone())).await,
+    };
     bar.remove();
     match (sent, failure.take()) {
         (_, Some(error)) => Err(error).with_context(|| format!("read {name}")),
