@@ -9,17 +9,22 @@ macro_rules! embed {
     ($($name:literal,)*) => { &[$(($name, include_str!(concat!("../assets/", $name)))),*] };
 }
 
-/// Name and content of each file in `assets/` that the page uses.
+/// All styles as one file, because a browser draws nothing before it has them.
+const STYLE: &str = concat!(
+    include_str!("../assets/layout.css"),
+    include_str!("../assets/controls.css"),
+    include_str!("../assets/data.css"),
+    include_str!("../assets/guest.css"),
+);
+
+/// Name and content of each script and picture in `assets/`.
 const FILES: &[(&str, &str)] = embed![
     "actions.js",
     "api.js",
     "app.js",
     "chart.js",
-    "controls.css",
-    "data.css",
     "dom.js",
     "format.js",
-    "guest.css",
     "guest/connection.js",
     "guest/screen.js",
     "guest/tabs.js",
@@ -28,7 +33,6 @@ const FILES: &[(&str, &str)] = embed![
     "icon.svg",
     "icons.js",
     "imports.js",
-    "layout.css",
     "pages/backup-key.js",
     "pages/backups.js",
     "pages/documents.js",
@@ -75,6 +79,7 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
 pub(crate) fn find(path: &str) -> Option<Response> {
     let (name, content) = match path.strip_prefix('/')? {
         "" | "index.html" => ("index.html", PAGE.as_str()),
+        "style.css" => ("style.css", STYLE),
         wanted => *FILES.iter().find(|(name, _)| *name == wanted)?,
     };
     let kind = match name.rsplit('.').next() {
@@ -162,7 +167,7 @@ mod tests {
     #[test]
     fn the_pages_stay_small() {
         let first = FILES.iter().filter(|(name, _)| !name.starts_with(LATER));
-        let bytes = PAGE.len() + first.map(|(_, content)| content.len()).sum::<usize>();
+        let bytes = PAGE.len() + STYLE.len() + first.map(|(_, content)| content.len()).sum::<usize>();
         assert!(bytes <= FIRST_BYTES_MAX, "{bytes} bytes");
     }
 }

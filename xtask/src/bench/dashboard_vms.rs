@@ -26,7 +26,7 @@ const ACTIONS: &[(&str, &str, &str)] = &[
     ("the first key of a filter", "type('input.filter', 'v')", "of 10000"),
     ("a further key", "type('input.filter', 'vm-12')", "of 111"),
     ("select all that match", "document.querySelector('th.select input').click()", "111 selected"),
-    ("open the search", "document.querySelector('button.find').click()", "Audit logpage"),
+    ("open the search", "document.querySelector('button.find').click()", "Overviewpage"),
     ("a key of the search", "type('dialog input', 'v')", "vm-3"),
     (
         "open the overview",

@@ -28,9 +28,13 @@ impl SteadyRuns {
 
     /// Forgets the runs that other drivers have changed.
     pub(super) fn refresh(&mut self) {
-        let mut ids = String::new();
-        match self.reader.read_to_string(&mut ids) {
-            Ok(_) if ids.is_empty() || ids.ends_with('\n') => ids.lines().for_each(|vm| drop(self.runs.remove(vm))),
+        // Nearly every call finds nothing, which takes one system call.
+        let mut first = [0];
+        if self.reader.read(&mut first).is_ok_and(|bytes| bytes == 0) {
+            return;
+        }
+        match io::read_to_string(first.chain(&self.reader)) {
+            Ok(ids) if ids.ends_with('\n') => ids.lines().for_each(|vm| drop(self.runs.remove(vm))),
             _ => self.runs.clear(),
         }
     }
