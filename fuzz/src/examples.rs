@@ -384,6 +384,11 @@ pub(crate) fn requests() -> Examples {
                 json!({ "name": "tiny", "source": { "kind": "kernel", "kernel": hash, "initrd": hash, "root": null, "cmdline": "quiet" } }),
             ),
         ),
+        (
+            "blob_local",
+            with_body("POST /v1/blobs/local", json!({ "socket": "07".repeat(16), "secret": "08".repeat(16) })),
+        ),
+        ("vm_changes", head("GET /v1/vm-changes?since=1f-7", "")),
         ("image_part", head("GET /v1/images/debian/parts/disk", "")),
         (
             "vm",
