@@ -126,9 +126,15 @@ impl<E: Environment> Raft<E> {
             let seen = {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
+                // After a restart, a learner of a large group may hear its leader only when its lease has ended.
+                let last_known = || {
+                    let is_large = E::learner_pause(metrics.membership_config.membership().nodes().count()).is_some();
+                    let is_urgent = is_large && matches!(request, Request::Lease(_));
+                    metrics.current_leader.filter(|leader| is_urgent && *leader != self.node.0)
+                };
                 match self.stopped(&metrics) {
                     Some(reason) => Err(ConsensusError::Stopped { reason }),
-                    None => Ok(hint.take().or_else(|| self.leading(&metrics))),
+                    None => Ok(hint.take().or_else(|| self.leading(&metrics)).or_else(last_known)),
                 }
             };
             let leader = match seen {
