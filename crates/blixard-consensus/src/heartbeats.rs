@@ -2,8 +2,7 @@
 //! leader at once. The leader therefore repeats an unchanged heartbeat to them only every [`REPEAT_EVERY`]. In an idle
 //! cluster this saves most of the traffic.
 //!
-//! In a large cluster, a packet to each member for each write would take all of the leader's time. There, the leader
-//! pauses between two sends of entries to such a member, and between two heartbeats.
+//! In a large cluster, the leader also pauses between two sends of entries to such a member, and between two heartbeats.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -15,10 +14,6 @@ use super::environment::{Environment, Group, LogId, Vote};
 
 /// Longest time between two equal heartbeats to a member that does not vote.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(500);
-
-/// Rate at which the leader of a large cluster sends entries to all learners together. A burst of writes would
-/// otherwise delay the heartbeats to the voters, and end the leadership.
-const LEARNERS_BYTES_PER_S: f64 = (64 << 20) as f64;
 
 /// The voters, as far as this node knows. Until it knows any, it treats every member as a voter.
 #[derive(Debug, Clone, Default)]
@@ -33,8 +28,6 @@ struct Known {
     proposed: BTreeSet<u64>,
     /// Pause after each send to a learner, in a large cluster.
     pause: Option<Duration>,
-    /// Time until which the rate for the learners is used up.
-    busy_until: Option<Instant>,
 }
 
 impl Voters {
@@ -98,11 +91,9 @@ impl Heartbeats {
         self.voters.pause_for(self.node)
     }
 
-    /// Counts bytes that were sent to a learner of a large cluster. Returns the wait until it may get more.
-    pub(super) fn count_sent(&self, bytes: usize, now: Instant) -> Duration {
-        let busy_until = &mut self.voters.0.write().unwrap_or_else(PoisonError::into_inner).busy_until;
-        let begin = busy_until.map_or(now, |until| until.max(now));
-        *busy_until.insert(begin + Duration::from_secs_f64(bytes as f64 / LEARNERS_BYTES_PER_S)) - now
+    /// Returns true if this member does not vote.
+    pub(super) fn is_learner(&self) -> bool {
+        self.voters.excludes(self.node)
     }
 
     /// Returns the remembered answer when the heartbeat need not be sent, otherwise the heartbeat to send.
@@ -114,9 +105,7 @@ impl Heartbeats {
         let content = (request.vote, request.prev_log_id, request.leader_commit);
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let is_same = |last: &Answered| {
-            last.content == content
-                && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
-                && self.voters.excludes(self.node)
+            last.content == content && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY && self.is_learner()
         };
         match last.filter(is_same) {
             Some(last) => Ok(last.answer),
@@ -177,13 +166,6 @@ mod tests {
         voters.set_proposed(&BTreeSet::from([1, 2, 3, 4]));
         assert_eq!(heartbeats.pause(), None);
         assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "a heartbeat to a proposed voter is skipped");
-    }
-
-    #[test]
-    fn all_learners_share_one_rate() {
-        let (voters, now, second) = (Voters::default(), Instant::now(), Duration::from_secs(1));
-        let wait = |node, at| Heartbeats::to(node, voters.clone()).count_sent(64 << 20, at);
-        assert_eq!([wait(4, now), wait(5, now), wait(4, now + second * 9)], [second, second * 2, second]);
     }
 
     #[test]

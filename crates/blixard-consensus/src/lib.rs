@@ -6,6 +6,7 @@
 //! dropped. [`Raft::shutdown`] stops this node's member.
 
 mod applied;
+mod blocks;
 mod environment;
 mod failure_detector;
 mod fence;
@@ -69,7 +70,7 @@ use log::{CommitMark, LogView};
 pub use log::{LogStore, Rewrite};
 pub use machine::Machine;
 use machine::OpenRaft;
-use network::Network;
+use network::{Learners, Network};
 use partial::Partial;
 pub use prepare::prepare;
 use read_index::ReadRounds;
@@ -170,12 +171,13 @@ impl<E: Environment> Raft<E> {
         let silence_max = timing.election_max.saturating_mul(SILENT_ELECTIONS_MAX);
         let (machine, held_log, log_view) = (stores.machine, stores.log.held(), stores.log.log_view());
         let commit_mark = CommitMark::of(&stores.log);
+        let learners = Learners::new(stores.log.has_third_level());
         // A clone of the log keeps its file open.
         drop(stores.log);
         let fence = Fence::new(log_view.vote(), log_view.ends(machine.last_applied()).0);
         let settings = Arc::new(settings.validate().context("read the Raft settings")?);
         let voters = Voters::default();
-        let network = Network::<E>::new(link.clone(), voters.clone());
+        let network = Network::<E>::new(link.clone(), voters.clone(), learners);
         let raft = OpenRaft::<E>::new(node.0, settings, network, log, applier);
         let raft = raft.await.context("start Raft from its log")?;
         let (running, runs) = watch::channel(());

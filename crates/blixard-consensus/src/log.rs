@@ -23,7 +23,9 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use redb::{Database, StorageBackend};
 use tokio::sync::{mpsc, oneshot};
 
+use super::blocks::BLOCK_ENTRIES;
 use super::environment::{Entry, Environment, Group, LogId, Vote};
+use super::settings::APPEND_ENTRIES_MAX;
 pub(super) use commit_mark::CommitMark;
 pub(super) use disk::check_journal;
 use disk::{Change, Disk};
@@ -69,8 +71,8 @@ enum Requester<E: Environment> {
 pub struct LogStore<E: Environment> {
     memory: Arc<RwLock<Memory>>,
     requests: mpsc::UnboundedSender<Write<E>>,
-    /// True once the feature level allows a journal.
-    may_journal: Arc<AtomicBool>,
+    /// True once the feature level allows a journal, and compressed entries.
+    has_third_level: Arc<AtomicBool>,
     held: Weak<()>,
 }
 
@@ -155,19 +157,29 @@ impl<E: Environment> LogStore<E> {
     }
 
     fn start((disk, memory): (Disk, Memory), metrics: Arc<Metrics>) -> io::Result<Self> {
-        let (memory, may_journal) = (Arc::new(RwLock::new(memory)), Arc::<AtomicBool>::default());
+        let (memory, has_third_level) = (Arc::new(RwLock::new(memory)), Arc::<AtomicBool>::default());
         let (requests, queue) = mpsc::unbounded_channel();
         let holding = Arc::new(());
         let held = Arc::downgrade(&holding);
-        let mut writer =
-            Writer { disk, memory: memory.clone(), may_journal: may_journal.clone(), metrics, _holding: holding };
+        let mut writer = Writer {
+            disk,
+            memory: memory.clone(),
+            has_third_level: has_third_level.clone(),
+            metrics,
+            _holding: holding,
+        };
         E::process_queue("raft-log", queue, BATCH_MAX, move |batch: &[Write<E>]| writer.write(batch), answer)?;
-        Ok(Self { memory, requests, may_journal, held })
+        Ok(Self { memory, requests, has_third_level, held })
     }
 
     /// Weak reference that stays alive while the file is open.
     pub fn held(&self) -> Weak<()> {
         self.held.clone()
+    }
+
+    /// Returns a flag that is set soon after the cluster has reached feature level 3.
+    pub(super) fn has_third_level(&self) -> Arc<AtomicBool> {
+        self.has_third_level.clone()
     }
 
     /// Returns a read-only view of this log.
@@ -198,7 +210,7 @@ impl<E: Environment> LogStore<E> {
 struct Writer {
     disk: Disk,
     memory: Arc<RwLock<Memory>>,
-    may_journal: Arc<AtomicBool>,
+    has_third_level: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
     // Declared after the database, so that it is dropped when the file is closed.
     _holding: Arc<()>,
@@ -209,7 +221,7 @@ impl Writer {
         // The commit mark may be ahead of the entries in this batch. In that case `load` drops it.
         let committed = self.memory.read().expect("no holder of this lock panics").committed;
         let (start, changes) = (E::now(), Vec::from_iter(batch.iter().map(|request| &request.0)));
-        let result = self.disk.write(&changes, committed, self.may_journal.load(Ordering::Relaxed));
+        let result = self.disk.write(&changes, committed, self.has_third_level.load(Ordering::Relaxed));
         observe(&self.metrics.log_flush_times, E::now().saturating_duration_since(start));
         let entries = changes.iter().filter_map(|change| change.rows()).map(<[_]>::len);
         // A batch of marks alone, such as a vote, contains no entry to count.
@@ -266,6 +278,8 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        // More entries follow a full request. The next one then begins with a block that is already compressed.
+        let end = if end.saturating_sub(start) >= APPEND_ENTRIES_MAX { end - end % BLOCK_ENTRIES } else { end };
         let mut entries = self.try_get_log_entries(start..end).await?;
         let mut bytes = 0;
         let fits = entries.iter().take_while(|entry| {

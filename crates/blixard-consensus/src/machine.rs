@@ -18,7 +18,9 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use tracing::info_span;
 
 use super::applied::{Applied, AppliedWatch};
-use super::environment::{ApplyResponse, Environment, Group, LogId, Snapshot, SnapshotMeta, StoredMembership};
+use super::environment::{
+    ApplyResponse, Environment, Group, LARGE_MEMBERS, LogId, Snapshot, SnapshotMeta, StoredMembership,
+};
 use super::files::{begin_write, storage_error};
 
 const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshot");
@@ -26,6 +28,8 @@ const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapsho
 const TRACES_MAX: usize = 1024;
 /// Number of VMs above which snapshots become rarer than the settings say.
 const LARGE_STATE_VMS: u64 = 5000;
+/// Entries between two snapshots of a large group, for each member.
+const ENTRIES_PER_MEMBER: u64 = 50;
 const META: &str = "meta";
 const STATE: &str = "state";
 
@@ -290,11 +294,15 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         Ok(())
     }
 
-    /// A snapshot costs time for each VM, so a large state gets one only after as many entries as it has VMs.
+    /// A snapshot costs time for each VM, so a large state gets one only after as many entries as it has VMs. In a
+    /// large group it is rare too: each learner whose position the leader is still searching for will need it.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let (vms, applied) = self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
         let mut progress = self.progress.write().expect("no holder of this lock panics");
-        if !force && vms > LARGE_STATE_VMS && applied.saturating_sub(progress.snapshot_index) < vms {
+        let members = progress.membership.membership().nodes().count();
+        let for_vms = if vms > LARGE_STATE_VMS { vms } else { 0 };
+        let for_members = if members > LARGE_MEMBERS { ENTRIES_PER_MEMBER * members as u64 } else { 0 };
+        if !force && applied.saturating_sub(progress.snapshot_index) < for_vms.max(for_members) {
             return None;
         }
         progress.snapshot_index = applied;
@@ -375,6 +383,20 @@ mod tests {
         assert_eq!((kept.meta, kept.snapshot), (meta(9), newer));
         machine.store(&meta(12), Bytes::from_static(b"newest")).await.unwrap();
         assert_eq!(machine.get_current_snapshot().await.unwrap().unwrap().meta, meta(12));
+    }
+
+    #[tokio::test]
+    async fn a_large_group_writes_fewer_snapshots() {
+        for (members, applied, is_due) in [(64, 100, true), (1000, 49_999, false), (1000, 50_000, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("state.redb");
+            let mut machine = Machine::<Real>::open(Database::create(&path).unwrap(), path).unwrap();
+            let nodes: BTreeMap<_, _> = (0..members).map(|id| (id, openraft::BasicNode::default())).collect();
+            let payload = EntryPayload::Membership(openraft::Membership::new(vec![[0].into()], nodes).unwrap());
+            let entry = Entry { log_id: meta(applied).last_log_id.unwrap(), payload };
+            machine.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap();
+            assert_eq!(machine.try_create_snapshot_builder(false).await.is_some(), is_due, "{members} {applied}");
+        }
     }
 
     #[tokio::test]

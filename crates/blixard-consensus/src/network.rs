@@ -1,6 +1,8 @@
 //! The sending side: openraft's requests to one peer. The transport shares its connections with other senders, and
 //! opens them again when they end.
 
+mod appends;
+mod learners;
 mod paced;
 
 use std::future::Future;
@@ -30,6 +32,8 @@ use super::link::{Incoming, Link, Outgoing};
 use super::partial::hash_of;
 use super::wire::{KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_frame};
 
+use appends::write_appends;
+pub(super) use learners::Learners;
 use paced::PacedHeartbeat;
 
 /// Time limit for a peer to receive and install a snapshot, without the time for its size.
@@ -45,8 +49,6 @@ const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Time limit for a learner of a large group to answer. After a failure, the leader may delete entries that the learner
 /// still lacks, and then has to send it a snapshot.
 const LARGE_GROUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Size up to which requests of a stream are collected into one write.
-const BATCH_BYTES: usize = 512 << 10;
 /// Maximum number of appends on the wire without an answer. openraft's own pipeline is shorter.
 const IN_FLIGHT_MAX: usize = 4096;
 
@@ -54,12 +56,13 @@ const IN_FLIGHT_MAX: usize = 4096;
 pub(super) struct Network<E> {
     link: Arc<dyn Link>,
     voters: Voters,
+    learners: Learners,
     environment: PhantomData<E>,
 }
 
 impl<E: Environment> Network<E> {
-    pub(super) fn new(link: Arc<dyn Link>, voters: Voters) -> Self {
-        Self { link, voters, environment: PhantomData }
+    pub(super) fn new(link: Arc<dyn Link>, voters: Voters, learners: Learners) -> Self {
+        Self { link, voters, learners, environment: PhantomData }
     }
 }
 
@@ -71,7 +74,8 @@ impl<E: Environment> RaftNetworkFactory<Group<E>> for Network<E> {
         // has.
         let endpoint = node.addr.parse().unwrap_or(EndpointId([0; 32]));
         let heartbeats = Heartbeats::to(id, self.voters.clone());
-        Peer { link: self.link.clone(), endpoint, stream: None, heartbeats, paced: PacedHeartbeat::default() }
+        let (link, learners) = (self.link.clone(), self.learners.clone());
+        Peer { link, endpoint, stream: None, heartbeats, learners, paced: PacedHeartbeat::default() }
     }
 }
 
@@ -87,6 +91,7 @@ pub(super) struct Peer<E: Environment> {
     endpoint: EndpointId,
     stream: Option<UnaryStream>,
     heartbeats: Heartbeats,
+    learners: Learners,
     paced: PacedHeartbeat<E>,
 }
 
@@ -185,6 +190,7 @@ impl<E: Environment> Peer<E> {
         let opened = E::timeout(HELD_TIMEOUT, self.link.open(self.endpoint, KIND_UNARY)).await;
         let (send, recv) = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(unreachable)?;
         self.stream = Some(UnaryStream { send, recv, buffer: BytesMut::new() });
+        let _permit = if self.heartbeats.pause().is_some() { Some(self.learners.begin_snapshot().await) } else { None };
         let hash = hash_of::<E>(&snapshot).await.map_err(unreachable)?;
         match self.call(Request::SnapshotHeld(hash), Bytes::new(), HELD_TIMEOUT).await {
             Ok(held) => {
@@ -292,19 +298,20 @@ impl<E: Environment> Peer<E> {
             Err(error) => return Box::pin(futures::stream::iter([Err(unreachable(error))])),
         };
         let (sent, in_flight) = mpsc::channel(IN_FLIGHT_MAX);
-        let writer = spawn_tied::<E>(write_appends::<E, _>(send, input, sent, self.heartbeats.clone()));
+        let writer =
+            spawn_tied::<E>(write_appends::<E>(send, input, sent, self.heartbeats.clone(), self.learners.clone()));
         let timeout = E::answer_timeout(timeout.max(APPEND_TIMEOUT_MIN));
         let start = Some((recv, BytesMut::new(), writer, in_flight));
         let answers = futures::stream::unfold(start, move |reading| async move {
             let (mut recv, mut buffer, writer, mut in_flight) = reading?;
             // An idle stream waits without a limit; an answer to a sent request has a deadline. When this channel
             // closes, the input has ended and every answer was read.
-            let transfer = in_flight.recv().await?;
+            let sent = in_flight.recv().await?;
             let answer = async {
                 let frame = read_frame::<E>(&mut recv, &mut buffer).await?;
                 decode::<StreamAppendResult<Group<E>>>(&frame.ok_or(io::ErrorKind::UnexpectedEof)?)
             };
-            match E::timeout(timeout + transfer, answer).await {
+            match E::timeout(timeout + sent.transfer_time, answer).await {
                 Ok(Ok(result)) => {
                     let next = result.is_ok().then_some((recv, buffer, writer, in_flight));
                     Some((Ok(result), next))
@@ -342,54 +349,11 @@ impl<E: Environment> Peer<E> {
     }
 }
 
-/// Writes requests as they come, and sends the [`transfer_time`] of each to `sent`. Requests that come fast share a
-/// write.
-async fn write_appends<E: Environment, S>(mut send: Outgoing, input: S, sent: mpsc::Sender<Duration>, to: Heartbeats)
-where
-    S: Stream<Item = AppendEntriesRequest<Group<E>>> + Unpin,
-{
-    let mut input = input.fuse();
-    let mut out = BytesMut::new();
-    while let Some(first) = input.next().await {
-        let mut next = Some(first);
-        let mut times = Vec::new();
-        while let Some(request) = next {
-            let start = out.len();
-            if let Err(error) = put_frame(&mut out, &request) {
-                tracing::error!(%error, "failed to encode log entries");
-                return;
-            }
-            times.push(transfer_time((out.len() - start) as u64));
-            next = if out.len() < BATCH_BYTES { input.next().now_or_never().flatten() } else { None };
-        }
-        for time in times {
-            if sent.send(time).await.is_err() {
-                return;
-            }
-        }
-        if send.write_all(&out).await.is_err() {
-            // The task that reads answers fails as well, and reports the error.
-            return;
-        }
-        if let Some(pause) = to.pause() {
-            let bytes = std::mem::take(&mut out).len();
-            // A member that catches up gets full batches as fast as the rate allows.
-            let pause = if bytes < BATCH_BYTES { pause } else { Duration::ZERO };
-            E::sleep(pause.max(to.count_sent(bytes, E::now()))).await;
-        }
-        out.clear();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use openraft::EntryPayload;
-    use openraft::vote::leader_id_std::CommittedLeaderId;
-
-    use super::super::environment::{Entry, LogId, Logged};
     use super::super::real::Real;
     use super::*;
 
@@ -419,7 +383,7 @@ mod tests {
     #[tokio::test]
     async fn no_stream_is_opened_before_the_first_request() {
         let link = Arc::new(Unreached::default());
-        let mut network = Network::<Real>::new(link.clone(), Voters::default());
+        let mut network = Network::<Real>::new(link.clone(), Voters::default(), Learners::new(Arc::default()));
         let mut peer = network.new_client(2, &openraft::BasicNode::new(EndpointId([2; 32]))).await;
         let option = || RPCOption::new(Duration::from_secs(1));
         let mut pausing =
@@ -434,25 +398,5 @@ mod tests {
         assert!(matches!(answers.next().await, Some(Err(RPCError::Unreachable(_)))));
         assert!(answers.next().await.is_none());
         assert_eq!(link.0.load(Ordering::Relaxed), 1);
-    }
-
-    #[tokio::test]
-    async fn the_time_limit_grows_with_the_size_of_a_request() {
-        let request = |bytes: usize| {
-            let payload = EntryPayload::Normal(Logged(Bytes::from(vec![0; bytes]), None));
-            let entries = vec![Entry { log_id: LogId::new(CommittedLeaderId::new(1), 1), payload }];
-            AppendEntriesRequest::<Group<Real>> {
-                vote: Vote::new(1, 1),
-                prev_log_id: None,
-                leader_commit: None,
-                entries,
-            }
-        };
-        let (sent, mut times) = mpsc::channel(2);
-        let input = futures::stream::iter([request(1), request(1 << 20)]);
-        write_appends::<Real, _>(Box::new(tokio::io::sink()), input, sent, Heartbeats::to(2, Voters::default())).await;
-        assert_eq!(times.recv().await.map(|time| time.as_secs()), Some(0));
-        assert_eq!(times.recv().await.map(|time| time.as_secs()), Some(32), "1 MiB at 32 KiB/s");
-        assert_eq!(snapshot_timeout(1 << 20), SNAPSHOT_TIMEOUT + Duration::from_secs(32));
     }
 }

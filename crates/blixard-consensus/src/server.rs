@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tracing::{Instrument, info_span};
 
+use super::blocks::Received;
 use super::environment::{Environment, Group, LogId, Logged, Snapshot};
 use super::failure_detector::FailureDetector;
 use super::fence::Fence;
@@ -106,7 +107,7 @@ async fn serve_appends<E: Environment>(
     let reading = async move {
         let mut buffer = BytesMut::new();
         while let Some(frame) = read_frame::<E>(&mut recv, &mut buffer).await? {
-            let request: AppendEntriesRequest<Group<E>> = decode(&frame)?;
+            let request = Received::<E>::decode(&frame)?.expand()?;
             fence.admit_leader(&appending, request.vote, ids(&request)).await?;
             detector.record_leader(request.vote, E::now());
             if queue.try_send(request).is_err() {

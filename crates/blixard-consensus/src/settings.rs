@@ -4,7 +4,7 @@ use openraft::SnapshotPolicy;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of entries in one append request. openraft limits a batch by this number.
-const APPEND_ENTRIES_MAX: u64 = 512;
+pub(super) const APPEND_ENTRIES_MAX: u64 = 512;
 
 /// Timing and thresholds of consensus.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,13 +20,13 @@ const SAVE_AFTER: Duration = Duration::from_secs(1);
 /// Writer of the mark. It does not keep the log's file open.
 #[derive(Clone)]
 pub(crate) struct CommitMark<E: Environment> {
-    may_journal: Arc<AtomicBool>,
+    has_third_level: Arc<AtomicBool>,
     requests: mpsc::WeakUnboundedSender<Write<E>>,
 }
 
 impl<E: Environment> CommitMark<E> {
     pub(crate) fn of(log: &LogStore<E>) -> Self {
-        Self { may_journal: log.may_journal.clone(), requests: log.requests.downgrade() }
+        Self { has_third_level: log.has_third_level.clone(), requests: log.requests.downgrade() }
     }
 
     async fn save(&self) -> io::Result<()> {
@@ -47,8 +47,8 @@ impl<E: Environment> Raft<E> {
         loop {
             E::sleep(SAVE_AFTER).await;
             applied.notice();
-            let may_journal = self.read(|state| state.level >= FeatureLevel::THIRD);
-            self.commit_mark.may_journal.store(may_journal, Ordering::Relaxed);
+            let has_third_level = self.read(|state| state.level >= FeatureLevel::THIRD);
+            self.commit_mark.has_third_level.store(has_third_level, Ordering::Relaxed);
             if let Err(error) = self.commit_mark.save().await {
                 // The writer has logged a failure of the disk.
                 tracing::debug!(%error, "failed to save the commit mark");

@@ -31,7 +31,7 @@ impl StoreBuilder<Group<Real>, LogStore<Real>, Machine<Real>, TempDir> for InTem
     async fn build(&self) -> Result<(TempDir, LogStore<Real>, Machine<Real>), StorageError<Group<Real>>> {
         let dir = tempfile::tempdir().unwrap();
         let log = open(&dir.path().join("log.redb"));
-        log.may_journal.store(true, Ordering::Relaxed);
+        log.has_third_level.store(true, Ordering::Relaxed);
         let path = dir.path().join("state.redb");
         let machine = Machine::open(Database::create(&path).unwrap(), path).unwrap();
         Ok((dir, log, machine))
@@ -98,7 +98,7 @@ async fn entries_in_the_journal_survive_a_restart_and_their_loss_is_reported() {
     assert!(!journal.exists(), "earlier releases cannot read a journal");
 
     // The large entries fill the journal once. The truncated ones must not come back.
-    log.may_journal.store(true, Ordering::Relaxed);
+    log.has_third_level.store(true, Ordering::Relaxed);
     for index in 1..8 {
         log.blocking_append([entry(index, 700 << 10)]).await.unwrap();
     }

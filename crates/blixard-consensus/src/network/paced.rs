@@ -65,7 +65,8 @@ impl<E: Environment> Peer<E> {
 
     fn send_paced(&mut self, request: AppendEntriesRequest<Group<E>>) {
         let (link, heartbeats, paced) = (self.link.clone(), self.heartbeats.clone(), PacedHeartbeat::default());
-        let mut sender = Self { link, endpoint: self.endpoint, stream: self.stream.take(), heartbeats, paced };
+        let (stream, learners) = (self.stream.take(), self.learners.clone());
+        let mut sender = Self { link, endpoint: self.endpoint, stream, heartbeats, learners, paced };
         let (done, answer) = oneshot::channel();
         self.paced = PacedHeartbeat { sent_at: Some(E::now()), awaited: Some((request.prev_log_id, answer)) };
         E::spawn(async move {
@@ -88,7 +89,7 @@ mod tests {
     use openraft::network::RaftNetworkFactory;
     use tokio::io::AsyncReadExt;
 
-    use super::super::Network;
+    use super::super::{Learners, Network};
     use super::*;
     use crate::wire::{put_frame, read_frame};
     use crate::{Real, Vote, testing};
@@ -116,7 +117,7 @@ mod tests {
         leader.learn(&member.address());
         leader.connect(member.id(), Protocol::Raft).await.unwrap();
 
-        let mut network = Network::<Real>::new(Arc::new(leader), Default::default());
+        let mut network = Network::<Real>::new(Arc::new(leader), Default::default(), Learners::new(Arc::default()));
         let mut peer = network.new_client(2, &openraft::BasicNode::new(member.id())).await;
         let request =
             || AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries: vec![] };

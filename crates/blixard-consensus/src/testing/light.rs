@@ -2,7 +2,7 @@
 //!
 //! The leader has the same work with them as with real learners: each has its own endpoint and connection, receives the
 //! whole log, answers heartbeats, asks for a read index, and reports the VMs that it gets. But it stores and applies
-//! nothing, and can neither vote nor take a snapshot.
+//! nothing, drops snapshots, and cannot vote.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,11 +15,12 @@ use blixard_runtime::clock;
 use blixard_transport::{Protocol, Transport, handler};
 use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use crate::wire::{Forwarded, KIND_APPEND, Request, decode, put_frame, read_frame};
+use crate::blocks::Received;
+use crate::wire::{Forwarded, KIND_APPEND, Request, decode, put_frame, read_bytes, read_frame};
 use crate::{ANSWER_TIMEOUT, Group, Incoming, Outgoing, Real, network};
 
 /// Interval at which a real member asks for a read index, to learn whether it has a leader.
@@ -65,17 +66,31 @@ impl LightMembers {
         while let Some(frame) = read_frame::<Real>(&mut recv, &mut buffer).await? {
             let mut out = BytesMut::new();
             if kind == KIND_APPEND {
-                let request: AppendEntriesRequest<Group<Real>> = decode(&frame)?;
+                let request = self.expand(&frame)?;
                 let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
                 put_frame(&mut out, &self.append(&request).into_stream_result(request.prev_log_id, last))?;
-            } else if let Request::<Real>::Append(request) = decode(&frame)? {
-                put_frame(&mut out, &Ok::<_, String>(self.append(&request)))?;
             } else {
-                break;
+                match decode::<Request<Real>>(&frame)? {
+                    Request::Append(request) => put_frame(&mut out, &Ok::<_, String>(self.append(&request)))?,
+                    Request::Snapshot(vote, _, len) => {
+                        read_bytes(&mut recv, &mut buffer, len).await?;
+                        put_frame(&mut out, &Ok::<_, String>(SnapshotResponse::<Group<Real>>::new(vote)))?;
+                    }
+                    _ => break,
+                }
             }
             send.write_all(&out).await?;
         }
         Ok(())
+    }
+
+    /// Decodes a request. It lacks all blocks but the last one if another member has received its entries.
+    fn expand(&self, frame: &[u8]) -> io::Result<AppendEntriesRequest<Group<Real>>> {
+        let mut received = Received::decode(frame)?;
+        received.blocks.drain(..received.blocks.len().saturating_sub(1));
+        let request = received.expand()?;
+        let is_new = request.entries.last().is_some_and(|it| it.log_id.index > self.decoded.load(Ordering::Relaxed));
+        if is_new { Received::decode(frame)?.expand() } else { Ok(request) }
     }
 
     fn append(&self, request: &AppendEntriesRequest<Group<Real>>) -> AppendEntriesResponse<Group<Real>> {

@@ -97,15 +97,17 @@ fn cluster_contents(now: &mut Registry, state: &State, me: NodeId, contacts: &No
     now.register_with_unit("image", "Size of all images in the catalog, counting one copy of each", Unit::Bytes, bytes);
     let vms = Family::<Labels<1>, Gauge>::default();
     // Each phase has a sample, even if its value is 0.
-    for phase in VmPhase::ALL.map(VmPhase::word).into_iter().chain([UNKNOWN_PHASE]) {
-        vms.get_or_create(&[("phase", phase.into())]).set(0);
-    }
+    let phases = VmPhase::ALL.map(VmPhase::word).into_iter().chain([UNKNOWN_PHASE]);
+    let mut counts: BTreeMap<_, i64> = phases.map(|phase| (phase, 0)).collect();
     for vm in state.vms.values() {
         let phase = if contacts.unknown_since(vm).is_some() { UNKNOWN_PHASE } else { contacts.phase(vm).word() };
-        vms.get_or_create(&[("phase", phase.into())]).inc();
+        *counts.entry(phase).or_default() += 1;
+    }
+    for (phase, count) in counts {
+        vms.get_or_create(&[("phase", phase.into())]).set(count);
     }
     now.register("vms", "VMs of the cluster by phase; those of nodes that do not answer are unknown", vms);
-    gauge(now, "vms_placed", "Vms placed on this node", state.vms_on(me).count() as u64);
+    gauge(now, "vms_placed", "Vms placed on this node", state.count_vms_on(me) as u64);
     backups(now, state, me);
     replicas(now, state, me);
 }

@@ -69,7 +69,7 @@ pub(super) async fn usage(State(server): State<Server>, context: RequestContext)
 
 /// Returns the nodes that have VMs, except those that are known to be lost.
 fn hosts_of_vms(state: &blixard_core::State) -> BTreeMap<NodeId, EndpointId> {
-    let nodes = state.vms.values().filter_map(|vm| state.nodes.get(&vm.placement?.node));
+    let nodes = state.nodes.values().filter(|node| state.count_vms_on(node.id) > 0);
     nodes.filter(|node| !state.history.lost.contains(&node.id)).map(|node| (node.id, node.endpoint)).collect()
 }
 
