@@ -19,6 +19,8 @@ const VOTERS: [u64; 3] = [1, 2, 3];
 const JOINER: u64 = 4;
 const IMAGE: &str = "small";
 const STEPS: u32 = 10;
+/// Most entries that a member may lack at the end of a step.
+const LAG_MAX: u64 = 10;
 /// Longest time for all members to join, for a step, and for the joiner to catch up.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Shortest interval between two looks at the progress. Each takes processor time from a voter.
@@ -102,6 +104,11 @@ fn wait_until_running(cluster: &mut Cluster, node: u64, count: u32) -> Result<()
         last_look = started.elapsed().min(POLL / 4);
         let running = metrics.lines().find_map(|line| line.strip_prefix("blixard_vms{phase=\"running\"} "));
         ensure!(running == Some(&count.to_string()), "{running:?} run");
+
+        // A light member reports a VM as soon as any of them has its placement.
+        let lags = metrics.lines().filter_map(|line| line.strip_prefix("blixard_raft_lag_entries{")?.rsplit_once(' '));
+        let lag = lags.filter_map(|(_, entries)| entries.parse::<u64>().ok()).max().unwrap_or(0);
+        ensure!(lag <= LAG_MAX, "a member lacks {lag} entries");
         Ok(())
     })
 }
@@ -130,13 +137,15 @@ pub(super) fn start_voters(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Adds the VMs with these numbers to those with all lower ones. Returns the time until they run.
+/// Adds the VMs with these numbers to those with all lower ones. Returns the time until they run, and all
+/// members know that.
 pub(super) fn create_vms(request: &Request, cluster: &mut Cluster, numbers: Range<u32>) -> Result<Duration> {
     let (node, _) = leader(cluster)?;
     let task = json!({ "create": { "image": IMAGE, "from": numbers.start, "count": numbers.len() } });
     let started = Instant::now();
-    request.driver.start(&load::blixard(cluster, &[node]), &task)?.report()?;
-    wait_until_running(cluster, node, numbers.end)?;
+    let created = request.driver.start(&load::blixard(cluster, &[node]), &task)?.report();
+    let running = created.and_then(|_| wait_until_running(cluster, node, numbers.end));
+    running.inspect_err(|_| println!("{}", cluster.log_tails()))?;
     Ok(started.elapsed())
 }
 

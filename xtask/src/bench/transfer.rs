@@ -166,6 +166,10 @@ fn with_cp(file: &Path) -> Result<Duration> {
 /// Copies the image file with rsync from an ssh server on loopback, and returns the time at which that began.
 fn with_ssh(cluster: &mut Cluster, rsync: &Path, sshd: &Path) -> Result<Instant> {
     let (ssh, dir) = (PlainSsh::new(cluster)?, cluster.dir().to_owned());
+    if nix::unistd::geteuid().is_root() {
+        // Debian's sshd needs it under root, and only its service creates it.
+        fs::create_dir_all("/run/sshd").context("create /run/sshd")?;
+    }
     let _server = start_daemon(&mut ssh.server(sshd), ssh.port).context("start sshd")?;
     let (from, started) = (format!("127.0.0.1:{}", dir.join(IMAGE_FILE).display()), Instant::now());
     process::output(
