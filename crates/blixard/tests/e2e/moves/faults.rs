@@ -84,7 +84,8 @@ fn a_move_that_cannot_converge_says_so_and_ends_with_ctrl_c() {
     let cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts).started();
     let [mut web] = Guest::start(&cluster, ["web --node 2"]);
     cluster.line("vm set web --unset node").ends_with(0);
-    web.run("(while :; do for c in a b; do yes $c | head -c 65536 >/tmp/c; for i in 1 2 3 4 5 6 7 8; do cat /tmp/c /tmp/c >/tmp/d; mv /tmp/d /tmp/c; done; done; done) </dev/null >/dev/null 2>&1 &\n:");
+    // Memory that compresses well would cross even this link faster than a slow guest changes it.
+    web.run("head -c 12582912 /dev/urandom >/tmp/c; (while :; do cat /tmp/c >/tmp/d; mv /tmp/d /tmp/c; done) </dev/null >/dev/null 2>&1 &\n:");
 
     let mut command = cluster.session(1, &["vm", "migrate", "web"]);
     command.sees("the move may not converge: the guest changes");
