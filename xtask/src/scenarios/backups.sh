@@ -86,6 +86,7 @@ start_node --id 2 --bind 127.0.0.1:7002 --data-dir replica --peers 127.0.0.1:700
 blixard vm set db --replicas 1 --rpo 1s
 replica_has_all() { blixard vm status db | grep -q '^replica  .*whole, has all data'; }
 replica_has_no_snapshot() { [ -z "$(find "replica/vms/replicas/$id" -path '*/snapshots/*' -type f)" ]; }
+has_no_scratch_files() { [ -d "/proc/$pid" ] && [ -z "$(find "/proc/$pid/fd" -lname '*scratch*')" ]; }
 for round in $(seq 10); do
     delay=0.$(printf %02d $((round * round - 1)))
     interrupt() {
@@ -105,7 +106,8 @@ for round in $(seq 10); do
         await_jobs
     else
         interrupt
-        same "$(find "/proc/$pid/fd" -lname '*scratch*' | wc -l)" 0
+        # The replica's points have scratch files too, and may have been interrupted after the snapshot.
+        eventually has_no_scratch_files
     fi
     eventually is_running
 
