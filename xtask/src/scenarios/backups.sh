@@ -87,6 +87,7 @@ blixard vm set db --replicas 1 --rpo 1s
 replica_has_all() { blixard vm status db | grep -q '^replica  .*whole, has all data'; }
 replica_has_no_snapshot() { [ -z "$(find "replica/vms/replicas/$id" -path '*/snapshots/*' -type f)" ]; }
 has_no_scratch_files() { [ -d "/proc/$pid" ] && [ -z "$(find "/proc/$pid/fd" -lname '*scratch*')" ]; }
+await_no_scratch_files() { for _ in $(seq 100); do has_no_scratch_files && return; sleep 0.2; done; exit 1; }
 for round in $(seq 10); do
     delay=0.$(printf %02d $((round * round - 1)))
     interrupt() {
@@ -107,7 +108,7 @@ for round in $(seq 10); do
     else
         interrupt
         # The replica's points have scratch files too, and may have been interrupted after the snapshot.
-        eventually has_no_scratch_files
+        await_no_scratch_files
     fi
     eventually is_running
 

@@ -2,7 +2,7 @@
 //!
 //! A packet to each learner for each write would take all of the leader's time. It would delay the heartbeats to the
 //! voters, and end the leadership. So the learners take turns, and each gets the entries that have gathered meanwhile.
-//! A single write is not delayed.
+//! Up to 64 members, a single write is not delayed.
 
 use std::io;
 use std::sync::Arc;
