@@ -57,6 +57,17 @@ impl Watched {
         })
     }
 
+    /// Waits until both replicas have a write of the guest. The first point is older than its boot.
+    fn wait_for_replicated_write(&self) {
+        self.protected();
+        let written_at = self.observer.running("db").last_at;
+        eventually("a point with a write", || {
+            let (write_age, view) = (written_at.elapsed(), self.cluster.vm(1, "db")?);
+            let is_newer = |it: &Value| it["age_ms"].as_u64().is_some_and(|age| Duration::from_millis(age) < write_age);
+            (view["replica_status"].as_array()?.iter().filter(|it| is_newer(it)).count() == 2).then_some(())
+        });
+    }
+
     /// Lets a fault last for a time, while the observer's records are checked.
     fn watch_for(&self, time: Duration) {
         let end = Instant::now() + time;
@@ -181,6 +192,7 @@ fn a_vm_never_runs_twice_under_random_faults() {
     let cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
     let (mut watched, mut random) = (Watched::start(cluster, "--ha --replicas 2"), Random::seeded());
     let rounds = number_in("BLIXARD_E2E_ROUNDS").map_or(3, |rounds| 2 * rounds);
+    watched.wait_for_replicated_write();
     for round in 0..rounds {
         let ((boot, view), fault) = (watched.protected(), random.below(8));
         let (host, time) = (boot.host, Duration::from_millis(2_500 + random.below(5_000)));
@@ -218,7 +230,7 @@ fn a_vm_never_runs_twice_under_random_faults() {
     }
     watched.protected();
     let boots = watched.observer.boots_of("db");
-    assert!(boots.len() == 1 || boots[boots.len() - 1].found[0] > 0, "the disks are empty: {boots:?}");
+    assert!(boots[1..].iter().all(|boot| boot.found[0] > 0), "the disks are empty: {boots:?}");
     println!("{rounds} faults, {} boots", boots.len());
 }
 
