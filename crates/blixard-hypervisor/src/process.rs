@@ -122,6 +122,8 @@ fn confined(program: &Path, files: Vec<OwnedFd>, rights: &Rights) -> Command {
     unsafe {
         command.pre_exec(move || {
             apply_rights(&rights)?;
+            // The guard's allocator has switched transparent huge pages off, and guests are faster with them.
+            let _ = nix::sys::prctl::set_thp_disable(false);
             // Set after the change of user, which clears it.
             nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
             if nix::unistd::getppid() != guard {

@@ -13,8 +13,6 @@ use failure::Exit;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // The allocator has switched transparent huge pages off. QEMU would inherit that, and guests are faster with them.
-    let _ = nix::sys::prctl::set_thp_disable(false);
     match cli::run(cli::parse()) {
         Ok(code) => code,
         Err(error) => {

@@ -110,17 +110,6 @@ fn a_new_node_has_no_large_tables() {
 }
 
 #[test]
-fn a_node_leaves_transparent_huge_pages_on_for_its_guests() {
-    let env = TestEnv::new();
-    let node = env.node();
-    let [own, of_node] = [std::process::id(), node.child.id()].map(|pid| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        status.lines().find(|line| line.starts_with("THP_enabled:")).unwrap().to_owned()
-    });
-    assert_eq!(of_node, own);
-}
-
-#[test]
 fn the_node_sends_readiness_and_watchdog_messages_to_systemd() {
     let env = TestEnv::new();
     let path = env.path("notify");

@@ -1,5 +1,6 @@
 //! Guests that boot from a disk, and the state that is shown when they reset, suspend, panic or are paused.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::os::fd::AsRawFd;
@@ -69,6 +70,10 @@ fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
     let vm = cluster.run_line("vm create web --image grub --restart never -o json").ends_with(0).json();
     cluster.wait_for_boots(1, "web", 1);
 
+    let processes = cluster.processes(1, &vm);
+    let has_huge_pages = |pid| fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("THP_enabled:\t1");
+    assert_eq!([processes.guard, processes.hypervisor].map(has_huge_pages), [false, true]);
+
     let log = cluster.run_line("vm logs web --raw").stdout;
     assert!(["SeaBIOS", "Booting from Hard Disk", "Loading Linux"].iter().all(|text| log.contains(text)), "{log}");
     assert!(log.rfind("\x1b[?7h") > log.rfind("\x1b[?7l"), "the firmware has left line wrapping off: {log:?}");
@@ -84,7 +89,7 @@ fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
     console.press(b"echo 0 >/proc/sys/kernel/panic; echo c >/proc/sysrq-trigger\r");
     let failed = cluster.wait_for_phase("web", "failed");
     assert_eq!(failed["reason"], "the guest's kernel panicked: sysrq triggered crash");
-    assert!(is_alive(cluster.processes(1, &vm).hypervisor), "text on the console must not end a guest");
+    assert!(is_alive(processes.hypervisor), "text on the console must not end a guest");
 }
 
 #[test]
@@ -135,7 +140,7 @@ fn a_guest_that_qemu_has_paused_is_not_running() {
     assert_eq!(cluster.wait_for_phase("web", "running")["restarts"], 0);
 
     // The path of the folder may be too long for the address of a socket.
-    let folder = std::fs::File::open(cluster.vm_dir(1, &vm)).unwrap();
+    let folder = fs::File::open(cluster.vm_dir(1, &vm)).unwrap();
     let mut monitor = UnixStream::connect(format!("/proc/self/fd/{}/monitor.sock", folder.as_raw_fd())).unwrap();
     BufReader::new(&monitor).read_line(&mut String::new()).unwrap();
     monitor.write_all(br#"{"execute": "qmp_capabilities"}{"execute": "stop"}"#).unwrap();
