@@ -321,6 +321,20 @@ fn frame(body: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes()[..], body].concat()
 }
 
+pub(crate) fn raft_appends() -> Examples {
+    // A zstd frame (RFC 8878) that states its size, with one block that is not compressed.
+    let zstd = |content: Vec<u8>| {
+        let size = u8::try_from(content.len()).expect("an example is small");
+        let block_head = (u32::from(size) << 3 | 1).to_le_bytes();
+        [&[0x28, 0xb5, 0x2f, 0xfd, 0x20, size], &block_head[..3], &content].concat()
+    };
+    let (vote, last) = (((3_u64, Some(1_u64)), true), Some((3_u64, 62_u64)));
+    let blank = zstd(postcard(&vec![((3_u64, 63_u64), 0_u8)]));
+    let command = zstd(postcard(&vec![((3_u64, 64_u64), 1_u8, b"command".to_vec(), Some(([4_u8; 16], [5_u8; 8])))]));
+    let request = (vote, last, Vec::<()>::new(), last);
+    named([("no_blocks", postcard(&request)), ("two_blocks", postcard(&(request, vec![blank, command])))])
+}
+
 pub(crate) fn raft_streams() -> Examples {
     let vote = ((3_u64, Some(1_u64)), true);
     let log_id = (3_u64, 9_u64);

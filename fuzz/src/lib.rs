@@ -195,6 +195,13 @@ pub const TARGETS: &[Target] = &[
         ..PLAIN
     },
     Target {
+        name: "raft_append",
+        decode: node::raft_append,
+        examples: examples::raft_appends,
+        has_end: false,
+        ..PLAIN
+    },
+    Target {
         name: "raft_stream",
         decode: node::raft_stream,
         examples: examples::raft_streams,

@@ -120,6 +120,7 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
         "hop_frames",
         "kernel",
         "monitor",
+        "raft_append",
         "raft_stream",
         "request",
         "ticket_content",

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use openraft::raft::AppendEntriesRequest;
 
 use super::environment::{Entry, Environment, Group, LogId};
+use super::real::Real;
 use super::wire::{FRAME_BYTES_MAX, decode, put_frame};
 
 /// Number of entries in a block. The index of its first entry is a multiple of this.
@@ -85,8 +86,11 @@ impl<E: Environment> Received<E> {
 
     /// Returns the request with all its entries. The blocks may expand to the size of the largest frame.
     pub(super) fn expand(self) -> io::Result<AppendEntriesRequest<Group<E>>> {
+        self.expand_up_to(FRAME_BYTES_MAX)
+    }
+
+    fn expand_up_to(self, mut bytes_left: usize) -> io::Result<AppendEntriesRequest<Group<E>>> {
         let Self { mut request, blocks } = self;
-        let mut bytes_left = FRAME_BYTES_MAX;
         for block in blocks {
             let len = zstd::zstd_safe::get_frame_content_size(&block).ok().flatten();
             let len = len.and_then(|len| usize::try_from(len).ok()).filter(|len| *len <= bytes_left);
@@ -98,6 +102,13 @@ impl<E: Environment> Received<E> {
     }
 }
 
+/// Decodes an append request whose blocks expand to at most `bytes_max`, and encodes it again without compression.
+/// Fuzzing uses this to check the decoder.
+#[doc(hidden)]
+pub fn reread_append(frame: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
+    postcard::to_stdvec(&Received::<Real>::decode(frame)?.expand_up_to(bytes_max)?).map_err(io::Error::other)
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -107,7 +118,7 @@ mod tests {
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
     use super::*;
-    use crate::{Logged, Real, Vote};
+    use crate::{Logged, Vote};
 
     fn request(term: u64, indexes: Range<u64>) -> AppendEntriesRequest<Group<Real>> {
         let entry = |index| {

@@ -55,6 +55,7 @@ use redb::Database;
 use tokio::sync::watch;
 
 pub use applied::AppliedWatch;
+pub use blocks::reread_append;
 // Name of release 0.2.0.
 #[doc(hidden)]
 pub use environment::ApplyResponse as Answer;

@@ -352,7 +352,10 @@ impl<E: Environment> Peer<E> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::io::DuplexStream;
 
     use super::super::real::Real;
     use super::*;
@@ -377,6 +380,49 @@ mod tests {
 
         fn round_trips(&self) -> BTreeMap<EndpointId, Duration> {
             BTreeMap::new()
+        }
+    }
+
+    /// A link to peers that never answer. It keeps their ends of the streams.
+    #[derive(Default)]
+    struct Silent(Mutex<Vec<DuplexStream>>);
+
+    impl Link for Silent {
+        fn id(&self) -> EndpointId {
+            EndpointId([1; 32])
+        }
+
+        fn incarnation(&self) -> u64 {
+            0
+        }
+
+        fn open(&self, _: EndpointId, _: u8) -> futures::future::BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
+            let (near, far) = tokio::io::duplex(1 << 10);
+            self.0.lock().expect("no holder panics").push(far);
+            let (recv, send) = tokio::io::split(near);
+            Box::pin(std::future::ready(Ok((Box::new(send) as Outgoing, Box::new(recv) as Incoming))))
+        }
+
+        fn round_trips(&self) -> BTreeMap<EndpointId, Duration> {
+            BTreeMap::new()
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_learners_of_a_large_group_wait_for_the_snapshots_of_others() {
+        let (link, voters, learners) = (Arc::new(Silent::default()), Voters::default(), Learners::new(Arc::default()));
+        let mut network = Network::<Real>::new(link, voters.clone(), learners.clone());
+        let mut sending = Vec::new();
+        for (node, pause, free) in [(3, None, 8), (2, Some(Duration::ZERO), 8), (3, Some(Duration::ZERO), 7)] {
+            voters.set_current([1, 2].into_iter(), pause);
+            let mut peer = network.new_client(node, &openraft::BasicNode::new(EndpointId([2; 32]))).await;
+            let snapshot = Snapshot { meta: Default::default(), snapshot: Bytes::new() };
+            let mut send = Box::pin(async move { peer.send_snapshot(Vote::new(1, 1), snapshot).await });
+            assert!((&mut send).now_or_never().is_none());
+            sending.push(send);
+
+            let permits = Vec::from_iter(std::iter::from_fn(|| learners.begin_snapshot().now_or_never()));
+            assert_eq!(permits.len(), free, "node {node}, pause {pause:?}");
         }
     }
 

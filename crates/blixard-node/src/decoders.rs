@@ -94,6 +94,12 @@ pub fn raft_stream(bytes: &[u8]) -> Result<Vec<u8>, String> {
     block_on(blixard_consensus::reread_requests(bytes)).map_err(|error| error.to_string())
 }
 
+/// Decodes a request with compressed log entries. A node lets them expand to 16 MiB; the limit here is lower, so that
+/// other uses of memory show.
+pub fn raft_append(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    blixard_consensus::reread_append(bytes, 16 << 10).map_err(|error| error.to_string())
+}
+
 /// Decodes the requests of a hypervisor to the server of its disk. A malicious guest may control the hypervisor.
 pub fn disk_client(bytes: &[u8]) -> Result<Vec<u8>, String> {
     /// Size of the buffer between client and server, similar to that of a socket.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::{FutureExt, Stream, StreamExt};
+use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
@@ -41,9 +42,9 @@ pub(super) async fn write_appends<E: Environment>(
             None => None,
         };
         let mut turn = if to.is_learner() { Some(learners.turn::<E>().await) } else { None };
-        let (mut next, mut batch) = (Some(first), Vec::new());
+        let (mut next, mut batch, mut batch_bytes) = (Some(first), Vec::new(), 0);
         while let Some(request) = next {
-            let start = out.len();
+            let (start, command_bytes) = (out.len(), command_bytes(&request));
             let encoded = match &mut turn {
                 Some(turn) => turn.put(&mut out, request),
                 None => put_frame(&mut out, &request),
@@ -52,8 +53,11 @@ pub(super) async fn write_appends<E: Environment>(
                 tracing::error!(%error, "failed to encode log entries");
                 return;
             }
-            batch.push(Sent { transfer_time: transfer_time((out.len() - start) as u64), answered: None });
-            next = if out.len() < BATCH_BYTES { input.next().now_or_never().flatten() } else { None };
+            // Compression does not lessen what the member has to hold and to write.
+            let bytes = command_bytes.max(out.len() - start);
+            batch.push(Sent { transfer_time: transfer_time(bytes as u64), answered: None });
+            batch_bytes += bytes;
+            next = if batch_bytes < BATCH_BYTES { input.next().now_or_never().flatten() } else { None };
         }
         if let Some(turn) = turn {
             turn.end(out.len(), E::now());
@@ -64,7 +68,7 @@ pub(super) async fn write_appends<E: Environment>(
                 let (answered, answer) = oneshot::channel();
                 batch.last_mut().expect("a batch has a request").answered = Some(answered);
                 // A member that catches up gets full batches as fast as the rate allows.
-                let pause = if out.len() < BATCH_BYTES { pause } else { Duration::ZERO };
+                let pause = if batch_bytes < BATCH_BYTES { pause } else { Duration::ZERO };
                 let waiting = async {
                     let _ = E::timeout(awaited_for(out.len()), answer).await;
                     drop(permit);
@@ -84,6 +88,14 @@ pub(super) async fn write_appends<E: Environment>(
     }
 }
 
+fn command_bytes<E: Environment>(request: &AppendEntriesRequest<Group<E>>) -> usize {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(logged) => logged.0.len(),
+        _ => 0,
+    });
+    sizes.sum()
+}
+
 async fn write(send: &mut Outgoing, frames: &[u8], batch: Vec<Sent>, sent: &mpsc::Sender<Sent>) -> Option<()> {
     for request in batch {
         sent.send(request).await.ok()?;
@@ -97,7 +109,6 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use openraft::EntryPayload;
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
     use super::super::learners::AWAITED_MAX;
@@ -130,6 +141,17 @@ mod tests {
         assert_eq!(times.recv().await.unwrap().transfer_time.as_secs(), 0);
         assert_eq!(times.recv().await.unwrap().transfer_time.as_secs(), 32, "1 MiB at 32 KiB/s");
         assert_eq!(snapshot_timeout(1 << 20), SNAPSHOT_TIMEOUT + Duration::from_secs(32));
+    }
+
+    #[tokio::test]
+    async fn entries_that_compress_well_count_with_their_full_size() {
+        let ((send, _recv), (sent, mut times)) = (tokio::io::duplex(1), mpsc::channel(2));
+        let (input, learners) = ([(); 2].map(|()| request(16, 64 << 10)), Learners::new(Arc::new(true.into())));
+        let writing = write_appends(Box::new(send), futures::stream::iter(input), sent, to(3, None), learners);
+        // Nothing reads, so it stops in its first write.
+        assert!(writing.now_or_never().is_none());
+        assert_eq!(times.recv().await.unwrap().transfer_time.as_secs(), 32);
+        assert!(times.recv().await.is_none(), "2 MiB were sent in one batch");
     }
 
     #[tokio::test]
