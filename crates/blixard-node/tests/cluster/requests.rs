@@ -211,6 +211,8 @@ async fn a_client_with_an_earlier_list_of_vms_gets_only_its_changes() {
         (answer.version, (answer.is_whole, ids, answer.deleted))
     };
 
+    // The placement and the first report change a VM too.
+    until("the reports", async || client.vms(false).await.unwrap().iter().all(|vm| vm.phase == "stopped")).await;
     let (first, all) = changes("unknown").await;
     assert_eq!(all, (true, [kept, changed, deleted].into(), vec![]));
     client.start_vm(&"changed".parse().unwrap()).await.unwrap();
