@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_core::{NodeId, Power, RestartPolicy, VmName};
 use blixard_hypervisor::{Driver, ExitReason, FakeScript};
-use blixard_node::api::{Client, FaultKind, LogStart, StopVm};
+use blixard_node::api::{Client, FaultKind, LogStart, Migrate, PutDefinition, StopVm};
 use blixard_node::{Node, config::NodeConfig};
 use futures::{StreamExt, TryStreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -375,4 +375,20 @@ async fn a_restarted_node_adopts_its_running_vms() {
     );
     assert_eq!(adopted.live.unwrap().pid, steady.live.unwrap().pid);
     assert_eq!(bench.driver(2).list().unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_can_move_right_after_it_has_got_the_first_rule_of_its_cluster() {
+    let bench = Bench::new();
+    let (_, _nodes, client) = bench.three().await;
+    import(&client, "tiny", kernel(1, 4096)).await;
+    client.create_vm(&vm("web", "tiny")).await.unwrap();
+    let from = until_phase(&client, "web", "running").await.node;
+    let mut request = Migrate::default();
+    (request.is_cold, request.dry_run) = (true, true);
+
+    let mut definition = client.definition(&name("web")).await.unwrap().definition;
+    definition.card_mut().isolate = true;
+    client.put_definition(&name("web"), &PutDefinition::new(definition)).await.unwrap();
+    assert_eq!(Some(client.migrate(&name("web"), &request).await.unwrap().from), from);
 }

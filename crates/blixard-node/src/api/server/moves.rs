@@ -1,15 +1,17 @@
 //! Requests that move VMs, and cordon or drain nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
 use blixard_api::{CordonView, DrainView, Fault, FaultKind, Migrate, MoveActivity, MovePlan, MoveView, PutCordon};
 use blixard_core::{
-    Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, NodeId, PlannedMove, PointId, Rejection, Vm,
-    VmDefinition, VmName,
+    Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, Network, NodeId, Obstacle, PlannedMove, PointId,
+    Rejection, RunHardware, Vm, VmDefinition, VmName,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
 
 use super::body::Body;
 use super::outage::Source;
@@ -22,6 +24,8 @@ use super::{replicas, vm_lookup};
 const PAUSE_MS_MIN: u64 = 150;
 const PAUSE_ROUND_TRIPS: u64 = 5;
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Longest wait for a node to report that it can run a router.
+const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct DrainQuery {
@@ -53,8 +57,7 @@ pub(super) async fn begin(
     let is_live = !request.is_cold && vm.should_run() && open.contains(&at.node);
     let asked = if is_live { Some(server.inner.replicas.hardware_at(at.node, vm.id).await) } else { None };
     let hardware = asked.as_ref().and_then(|asked| Some(&asked.as_ref().ok()?.0));
-    let planned = raft.read(|state| state.plan_move(&vm, request.to, request.is_cold, &open, hardware));
-    let (to, mode) = planned.map_err(|obstacle| refusal(obstacle.reason))?;
+    let (to, mode) = target(&server, &vm, request, &open, hardware).await.map_err(|it| refusal(it.reason))?;
 
     let mut plan = MovePlan::new(at.node, to, mode);
     if let Some(asked) = asked.filter(|_| mode == MoveMode::Live) {
@@ -70,6 +73,32 @@ pub(super) async fn begin(
         plan.id = Some(id);
     }
     Ok(Json(plan))
+}
+
+/// Chooses the new node of a VM. Nodes try their routers only once a VM needs one, so this waits for their reports.
+async fn target(
+    server: &Server,
+    vm: &Vm,
+    request: Migrate,
+    open: &BTreeSet<NodeId>,
+    hardware: Option<&RunHardware>,
+) -> Result<(NodeId, MoveMode), Obstacle> {
+    let (raft, deadline) = (&server.inner.raft, Instant::now() + ROUTER_TIMEOUT);
+    let lacks_router = |state: &blixard_core::State| {
+        let mut targets = open.iter().filter(|node| request.to.is_none_or(|to| to == **node));
+        state.definition(vm).card().needs_router()
+            && targets.any(|node| !state.lans.is_offered(*node, &Network::Private))
+    };
+    let mut applied = raft.watch();
+    loop {
+        let (planned, lacks_router) =
+            raft.read(|state| (state.plan_move(vm, request.to, request.is_cold, open, hardware), lacks_router(state)));
+        if planned.is_ok() || !lacks_router || Instant::now() >= deadline {
+            return planned;
+        }
+        // After the deadline, the next round returns its result.
+        let _ = timeout_at(deadline, applied.changed()).await;
+    }
 }
 
 /// Describes the move that the first try of a request has begun.
