@@ -69,8 +69,11 @@ limits_finding() {
     field "[(f['severity'], f['advice']) for f in it[0]['findings'] if f['about'] == 'limits']" doctor >output
 }
 
+# A node that starts also runs a QEMU without a guest, to ask for its abilities. That one has no name.
 hypervisors() {
-    grep --files-with-matches --no-messages '^qemu-system' /proc/[0-9]*/comm | cut -d/ -f3
+    for pid in $(grep --files-with-matches --no-messages '^qemu-system' /proc/[0-9]*/comm | cut -d/ -f3); do
+        if grep -qszx -- -name "/proc/$pid/cmdline"; then echo "$pid"; fi
+    done
 }
 
 guest_is_alone() {
