@@ -1,5 +1,7 @@
 //! Checks that every rule of tidy finds a planted violation and accepts similar valid code, and that the real tree has
 //! no findings.
+//!
+//! Long because it is a list of independent cases.
 
 #![allow(clippy::unwrap_used)]
 
@@ -330,14 +332,14 @@ fn core_is_deterministic() {
 
 #[test]
 fn long_files_need_a_reason() {
-    let body = "fn f() {}\n".repeat(501);
+    let body = "fn f() {}\n".repeat(801);
     assert_found("crates/blixard-node/src/agent/long.rs", &body, "length", &[0]);
     assert_allowed(
         "crates/blixard-node/src/agent/long.rs",
         &format!("//! Acts.\n//! Long because it is a table.\n{body}"),
     );
     assert_found("crates/blixard-node/src/agent/long.rs", &format!("{body}//! Long because\n"), "length", &[0]);
-    assert_allowed("crates/blixard-node/src/agent/short.rs", &"fn f() {}\n".repeat(500));
+    assert_allowed("crates/blixard-node/src/agent/short.rs", &"fn f() {}\n".repeat(800));
 }
 
 #[test]

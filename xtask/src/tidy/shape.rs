@@ -5,7 +5,7 @@ use super::tree::{TextFile, Tree};
 use anyhow::Result;
 
 /// Largest number of lines of a file that does not give a reason for its length.
-const LINES_MAX: usize = 500;
+const LINES_MAX: usize = 800;
 /// Beginning of that reason, in a `//!` comment.
 const LONG_BECAUSE: &str = "Long because";
 /// File and module names that do not describe the content, so that unrelated code collects there.

@@ -1,4 +1,6 @@
 //! Tests of apply by example: the answer to each command, and its effect on the state.
+//!
+//! Long because it is a list of independent cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 

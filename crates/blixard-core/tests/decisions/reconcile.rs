@@ -1,5 +1,7 @@
 //! Tests of reconciliation by example: the actions of an agent in each situation, and the actions that it must not
 //! take.
+//!
+//! Long because it is a list of independent cases.
 
 use blixard_core::{
     Action, Ages, BlobHash, Change, DiskPart, LAZY_BYTES_MIN, LocalImage, LocalView, LocalVm, LocalVmState, Manifest,
